@@ -38,7 +38,6 @@ import {
   rejectsStreamUsage,
   withStreamUsage,
 } from './requests.js';
-import { FURTHER_FORMAT } from './servers.js';
 import type { Ticket } from './ticket.js';
 import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
@@ -56,7 +55,7 @@ export interface FetchSettings {
   isInstrumented?: boolean;
   /** Whether a request must be charged or refused, as under `instrument({ strict: true })`. */
   refusesMissed?: boolean;
-  /** Whether the requests go to a server whose calls a history before `FURTHER_FORMAT` lacks. */
+  /** Whether the requests go to a server whose calls a history before format 4 lacks. */
   isFurther?: boolean;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;
@@ -180,7 +179,7 @@ class Exchange {
 
   /** Like `run`, unless the history of a durable job has the response. */
   async runRecorded(routine: Routine, secrets: string[]): Promise<Response> {
-    if (this.settings.isFurther && routine.execution.store.firstFormat < FURTHER_FORMAT) {
+    if (this.settings.isFurther && routine.execution.store.origin.lacksFurtherServers) {
       noteUnrecorded(this.accountant, 'POST', this.#path, "pass its server's URL to instrument()");
       return this.run();
     }

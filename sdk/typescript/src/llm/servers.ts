@@ -25,8 +25,6 @@ export const VARIABLES = [
   'OPENAI_BASE_URL',
   'OPENAI_API_BASE',
 ];
-// The further servers are metered like the others, but a history that began before this format lacks their calls.
-export const FURTHER_FORMAT = 4;
 const FURTHER_HOSTS = [
   /^([\w-]+\.cognitiveservices\.azure\.com|mtls-\w+\.api\.openai\.com)$/,
   /^(claude|aiplatform\.\w+\.rep)\.googleapis\.com$/,

@@ -71,8 +71,6 @@ export class JobContext {
   otherWaits = 0;
   /** Whether its queue has `failAtCap: true`. */
   failsAtCap = false;
-  /** Whether its queue is defined with `agent`. */
-  isAgent = false;
   /** Whether its queue has `stream: true`. */
   streams = false;
   /** What the job's error should add if the handler's own error fails the attempt. */

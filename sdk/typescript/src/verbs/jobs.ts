@@ -11,7 +11,7 @@ import type { TraceFields } from '../operations/consuming/tracing.js';
 import { waiting } from '../operations/deadlocks/waits.js';
 import type { Child } from '../operations/durable/other-jobs/children.js';
 import { watchingOwnTimer } from '../operations/durable/other-jobs/own-timers.js';
-import { endingOf } from '../operations/durable/other-jobs/results.js';
+import { endingOf } from '../operations/durable/other-jobs/recorded-call.js';
 import { interruptible } from '../operations/durable/state/regions.js';
 import { type JobWait, routines } from '../operations/durable/state/routines.js';
 import { writePrepared } from '../operations/durable/engine/stored-values.js';
@@ -222,7 +222,7 @@ export class Job<R = unknown> {
     const task = await interruptible(() => watchingOwnTimer(signal, ending()));
     if (task.state === 'SUCCEEDED') {
       if (!isReference(task.outcome)) return unescaped(task.outcome) as R;
-      if (routine?.execution.store.isAgent) return routine.execution.store.storedValue(task.outcome) as R;
+      if (routine) return routine.execution.store.storedValue(task.outcome) as R;
       return (await unpack(space, task.outcome, { signal })) as R;
     }
     const error = await jobError(space, task, signal, this.#within);

@@ -1,4 +1,4 @@
-// What `agent` presets, how its gather treats a failure, and which rules a job follows after a deploy.
+// What `agent` presets, how the gather of a durable queue treats a failure, and what a job stores.
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
@@ -70,19 +70,6 @@ describe('an agent', { concurrency: true }, () => {
     await serving;
     assert.match(server.warnings.join(), /has fewer than its 10 attempts/);
   });
-
-  it('is named if the cluster cannot store its history', async (t) => {
-    const { rs, serve } = await start(t, { featureLevel: 3 });
-    rs.agent('leads', String);
-    await assert.rejects(serve().ended, /agent 'leads' needs feature level 4/);
-  });
-
-  it('runs at feature level 4', async (t) => {
-    const { rs, serve } = await start(t, { featureLevel: 4 });
-    const leads = rs.agent('leads', step(String, { name: 'plan' }));
-    serve();
-    assert.equal(await leads('tides'), 'tides');
-  });
 });
 
 it('a durable queue warns once if its ttl deletes the history that it keeps', async (t) => {
@@ -101,18 +88,18 @@ describe('a gather with a failed input', { concurrency: true }, () => {
   const TOPICS = ['tides', 'buggy', 'waves'];
   const research = (topic) => (topic === 'buggy' ? assert.fail('a bug') : topic);
 
-  it('throws if the called queue is an agent, even one without a handler', async (t) => {
+  it('throws if the called queue is durable, even one without a handler', async (t) => {
     const { rs, serve } = await start(t);
     rs.queue('researchers', research, { attempts: 1 });
     serve();
     const ended = [];
     const progress = (done) => ended.push(done);
     const error = await rs
-      .agent('researchers')
+      .queue('researchers', { durable: true })
       .gather(TOPICS, { progress, returnExceptions: false })
       .catch((thrown) => thrown);
     assert.ok(error instanceof TaskFailedError);
-    assert.match(error.message, /^gather: 1 of 3 inputs of agent 'researchers' failed\. To go on .* a bug$/);
+    assert.match(error.message, /^gather: 1 of 3 inputs of queue 'researchers' failed\. To go on .* a bug$/);
     assert.deepEqual([error.cause.input, error.reason, ended], ['buggy', error.cause.reason, [1, 2, 3]]);
   });
 
@@ -123,23 +110,23 @@ describe('a gather with a failed input', { concurrency: true }, () => {
     [{ returnExceptions: true }, 3],
   ]) {
     it(`of an agent returns with ${inspect(options)}`, async (t) => {
-      const { rs, serve, warned } = await start(t);
+      const { rs, serve } = await start(t);
       const researchers = rs.agent('researchers', research, { attempts: 1 });
       serve();
-      assert.deepEqual([(await researchers.gather(TOPICS, options)).length, warned('runstate.agent')], [items, 0]);
+      assert.equal((await researchers.gather(TOPICS, options)).length, items);
     });
   }
 
-  test('of a plain queue omits it and names agent, although an agent is the caller', async (scene) => {
+  test('of a queue that is not durable omits it with a warning, although the caller is durable', async (scene) => {
     const researchers = scene.rs.queue('researchers', research, { attempts: 1 });
-    assert.deepEqual(await scene.run(() => researchers.gather(TOPICS), { isAgent: true }), ['tides', 'waves']);
-    assert.equal(scene.warned('or define the queue with `runstate.agent`'), 1);
+    assert.deepEqual(await scene.run(() => researchers.gather(TOPICS)), ['tides', 'waves']);
+    assert.equal(scene.warned('1 of 3 inputs failed and have no item'), 1);
   });
 
   test('fails its lead at once, whose retry runs only that input again', async (scene) => {
     const handler = (topic) => (scene.effects.push(topic), scene.again ? topic : research(topic));
     const researchers = scene.rs.agent('researchers', handler, { attempts: 1 });
-    assert.match(await scene.run(() => researchers.gather(TOPICS), { isAgent: true }), /1 of 3 inputs of agent/);
+    assert.match(await scene.run(() => researchers.gather(TOPICS)), /1 of 3 inputs of queue/);
     assert.equal((await scene.job.status()).attempt, 1);
     scene.again = true;
     await scene.server.advance(1);
@@ -159,8 +146,7 @@ describe('a gather with a failed input', { concurrency: true }, () => {
 
 describe('a job', { concurrency: true }, () => {
   for (const beganAsAgent of [false, true]) {
-    const title = beganAsAgent ? "an agent's rules through a rollback" : 'its plain rules under agent';
-    test(`keeps its step keys and ${title}`, async (scene) => {
+    test(`keeps its step keys and its rules if its queue ${beganAsAgent ? 'stops being' : 'becomes'} an agent`, async (scene) => {
       const post = connect(scene, () =>
         scene.firstTime('call') ? new Response('', { status: 503 }) : Response.json(REPLY),
       );
@@ -176,24 +162,21 @@ describe('a job', { concurrency: true }, () => {
       scene.define(program, { isAgent: !beganAsAgent, keepHistory: '1d' });
       assert.equal((await scene.rs.checkReplay({ progress: false })).passed, 1);
       await scene.job.send('ok', true);
-      assert.deepEqual([await scene.finish(), keys.size, scene.effects], [beganAsAgent ? 200 : 503, 1, ['draft']]);
+      assert.deepEqual([await scene.finish(), keys.size, scene.effects], [200, 1, ['draft']]);
       const calls = (await scene.bodies()).map((body) => JSON.parse(body)).filter(({ key }) => key);
-      const marks = calls.map(({ agent, firstFormat }) => [agent, firstFormat]);
-      assert.deepEqual(marks, Array(4).fill(beganAsAgent ? [true, 5] : [undefined, 3]));
+      assert.deepEqual(
+        calls.map(({ firstFormat }) => firstFormat),
+        Array(4).fill(6),
+      );
     });
   }
 
-  for (const [isAgent, format] of [
-    [false, 3],
-    [true, 5],
-  ]) {
-    test(`of ${isAgent ? 'an agent' : 'a plain queue'} needs workers of format ${format}`, async (scene) => {
-      const { proxy, client } = await scene.proxied();
-      scene.rs = client;
-      await scene.run(() => scene.act('draft'), { isAgent });
-      const sent = proxy.requests.map(({ body }) => body).join();
-      const fields = new Set(sent.match(/"(format|historyFormat)":\d+/g));
-      assert.deepEqual(fields, new Set(['"historyFormat":5', `"format":${format}`]));
-    });
-  }
+  test('needs workers of format 6', async (scene) => {
+    const { proxy, client } = await scene.proxied();
+    scene.rs = client;
+    await scene.run(() => scene.act('draft'));
+    const sent = proxy.requests.map(({ body }) => body).join();
+    const fields = new Set(sent.match(/"(format|historyFormat)":\d+/g));
+    assert.deepEqual(fields, new Set(['"historyFormat":6', '"format":6']));
+  });
 });

@@ -1,4 +1,4 @@
-// An agent's model calls whose error its client hides, and streams that are closed or left unread.
+// A durable job's model calls whose error its client hides, and streams that are closed or left unread.
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
@@ -17,7 +17,6 @@ import { forever } from '../queues/helpers.js';
 import { aborted, deferred } from '../support/server.js';
 import { useTimings } from '../support/timings.js';
 
-const AGENT = { isAgent: true };
 const BASE_URL = 'http://provider.test/v1';
 const overloaded = () => Response.json({ error: { message: 'overloaded' } }, { status: 503 });
 
@@ -53,7 +52,7 @@ describe('a hidden failure of a model', { concurrency: true }, () => {
     ['an error event', () => streamOf(DELTA, sse({ error: { message: 'overloaded' } }))],
     ['a stream that ends early', () => streamOf(DELTA)],
   ]) {
-    test(`fails an agent's attempt if streamText hides ${what}`, async (scene) => {
+    test(`fails the attempt if streamText hides ${what}`, async (scene) => {
       connect(scene, () => (scene.firstTime('call') ? fail() : streamOf(...NOTES)));
       const model = createOpenAI({ apiKey: 'test', baseURL: BASE_URL, fetch: scene.meter.fetch }).chat('gpt-4o');
       const program = async () => {
@@ -63,29 +62,29 @@ describe('a hidden failure of a model', { concurrency: true }, () => {
         }
         return [notes, context().attempt];
       };
-      assert.deepEqual(await scene.run(program, AGENT), ['Notes.', 2]);
+      assert.deepEqual(await scene.run(program), ['Notes.', 2]);
       assert.equal(scene.warned("its handler returned although its last call of model 'gpt-4o' had failed"), 1);
     });
   }
 
-  test("fails an agent's attempt if the caller leaves a stream at its timeout", async (scene) => {
+  test('fails the attempt if the caller leaves a stream at its timeout', async (scene) => {
     const post = connect(scene, ({ signal }) => streamOf(EVENTS[0], aborted(signal)));
     const program = async () => {
       const controller = new AbortController();
       await post(STREAMED, { signal: controller.signal });
       controller.abort(new DOMException('too slow', 'TimeoutError'));
     };
-    assert.match(await scene.run(program, { ...AGENT, attempts: 1 }), /had failed \(TimeoutError: too slow\)/);
+    assert.match(await scene.run(program, { attempts: 1 }), /had failed \(TimeoutError: too slow\)/);
   });
 
   for (const [attempts, expected] of [
     [2, /^200$/],
     [1, /^a step returned although/],
   ]) {
-    test(`is the error of an agent's step with ${attempts} attempts`, async (scene) => {
+    test(`is the error of a step with ${attempts} attempts`, async (scene) => {
       const post = connect(scene, () => (scene.firstTime('call') ? overloaded() : Response.json(REPLY)));
       const ask = step(async () => String((await post(REQUEST)).status), { name: 'ask', attempts, backoff: 0 });
-      assert.match(await scene.runTwice(() => ask().catch(({ message }) => message), AGENT), expected);
+      assert.match(await scene.runTwice(() => ask().catch(({ message }) => message)), expected);
       assert.equal(scene.paid[0], attempts);
     });
   }
@@ -96,15 +95,9 @@ describe('a hidden failure of a model', { concurrency: true }, () => {
   ]) {
     test(`is handled by ${what}`, async (scene) => {
       const program = () => scene.ask('draft', 'ticket', { down: true }).catch(() => handle(scene));
-      assert.doesNotMatch(await scene.run(program, { ...AGENT, attempts: 1 }), /^failed/);
+      assert.doesNotMatch(await scene.run(program, { attempts: 1 }), /^failed/);
     });
   }
-
-  test('only warns once in a plain queue', async (scene) => {
-    const queue = scene.define(() => scene.ask('draft', 'ticket', { down: true }).catch(() => ''));
-    scene.serve();
-    assert.deepEqual([await queue.gather(['a', 'b']), scene.warned('`runstate.agent`')], [['', ''], 1]);
-  });
 });
 
 describe('a stream that is closed early', { concurrency: true }, () => {
@@ -118,7 +111,7 @@ describe('a stream that is closed early', { concurrency: true }, () => {
     for await (const item of stream) return item;
   };
 
-  test('stops the provider of an agent quietly, and a replay cannot read on', async (scene) => {
+  test('stops the provider quietly, and a replay cannot read on', async (scene) => {
     const logged = [];
     const info = (text) => logged.push(text);
     scene.rs = scene.server.client({ logger: { info, warn: (text) => scene.server.warnings.push(text) } });
@@ -129,23 +122,23 @@ describe('a stream that is closed early', { concurrency: true }, () => {
       await readOne(response.body);
       throw new RetryLater(0);
     };
-    assert.match(await scene.run(program, { ...AGENT, attempts: 1, keepHistory: '1d' }), /^the handler closed this/);
+    assert.match(await scene.run(program, { attempts: 1, keepHistory: '1d' }), /^the handler closed this/);
     assert.deepEqual([scene.effects, await states(scene), scene.server.warnings], [['stopped'], ['model failed'], []]);
     assert.match(logged.join(), /the handler closed this stream/);
     assert.match((await scene.bodies()).join(), /"aborted":true/);
   });
 
-  test('by its signal is no warning in an agent', async (scene) => {
+  test('by its signal is no warning', async (scene) => {
     const post = slowProvider(scene);
     const program = async () => {
       const controller = new AbortController();
       await post(STREAMED, { signal: controller.signal });
       controller.abort();
     };
-    assert.deepEqual([await scene.run(program, AGENT), scene.server.warnings], [null, []]);
+    assert.deepEqual([await scene.run(program), scene.server.warnings], [null, []]);
   });
 
-  test('by an interrupt of an agent is read to its end', async (scene) => {
+  test('by an interrupt is read to its end', async (scene) => {
     const closed = deferred();
     const post = slowProvider(scene, closed.promise);
     const program = async () => {
@@ -153,28 +146,18 @@ describe('a stream that is closed early', { concurrency: true }, () => {
       routines.getStore().execution.end.stop(new RetryLater('1h'));
       closed.resolve(await body.cancel());
     };
-    await scene.start(program, AGENT);
+    await scene.start(program);
     await scene.pause();
     assert.deepEqual([scene.effects, await states(scene)], [[], ['model succeeded']]);
   });
 
-  test('is read to its end with a warning in a plain job', async (scene) => {
-    const closed = deferred();
-    const post = slowProvider(scene, closed.promise);
-    await scene.run(async () => closed.resolve(await readOne((await post(STREAMED)).body)));
-    assert.deepEqual([scene.effects, await states(scene)], [[], ['model succeeded']]);
-    assert.equal(scene.warned('charged in full. To stop the provider instead'), 1);
+  test("by OpenAI's client stops the provider", async (scene) => {
+    slowProvider(scene);
+    const client = new OpenAI({ apiKey: 'test', baseURL: BASE_URL, fetch: scene.meter.fetch });
+    const program = async () => (await readOne(await client.chat.completions.create(STREAMED))).choices[0].delta;
+    assert.deepEqual(await scene.run(program, { attempts: 1 }), { content: 'Hi' });
+    assert.deepEqual(scene.effects, ['stopped']);
   });
-
-  for (const isAgent of [true, false]) {
-    test(`by OpenAI's client stops the provider of ${isAgent ? 'an agent' : 'a plain job'}`, async (scene) => {
-      slowProvider(scene);
-      const client = new OpenAI({ apiKey: 'test', baseURL: BASE_URL, fetch: scene.meter.fetch });
-      const program = async () => (await readOne(await client.chat.completions.create(STREAMED))).choices[0].delta;
-      assert.deepEqual(await scene.run(program, { isAgent, attempts: 1 }), { content: 'Hi' });
-      assert.deepEqual([scene.effects, scene.warned('runstate.agent')], [['stopped'], 0]);
-    });
-  }
 });
 
 describe('a stream that holds up a step', { concurrency: true }, () => {

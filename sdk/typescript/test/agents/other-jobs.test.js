@@ -1,4 +1,4 @@
-// An agent keeps what it has learned about other jobs, also through a failure and in a half-full history.
+// A durable job keeps what it has learned about other jobs, also through a failure and in a half-full history.
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
@@ -8,7 +8,6 @@ import { paused, result, serve, subAgents } from '../durable/agents.js';
 import { test } from '../durable/scene.js';
 import { json } from '../support/proxy.js';
 
-const AGENT = { isAgent: true };
 const LONG = 'x'.repeat(1000);
 
 const lookAt = (queue) => queue('slow', { timeout: 0.05 }).catch(() => 'fallback');
@@ -17,10 +16,9 @@ const fillHalf = () => Object.defineProperty(currentStore(), 'isHalfFull', { val
 const notesOf = async (scene) => (await scene.bodies()).map((body) => JSON.parse(body)).filter(({ child }) => child);
 
 describe('a timeout before two failed attempts', { concurrency: true }, () => {
-  for (const [title, isAgent, isFollowed, expected, warnings] of [
-    ['stays in an agent if a step has followed it', true, true, 'fallback', 0],
-    ['is forgotten in an agent if nothing has followed it', true, false, 'slow', 0],
-    ['is forgotten with a warning in a plain job', false, true, 'slow', 1],
+  for (const [title, isFollowed, expected] of [
+    ['stays if a step has followed it', true, 'fallback'],
+    ['is forgotten if nothing has followed it', false, 'slow'],
   ]) {
     test(title, async (scene) => {
       const { queue, released } = subAgents(scene);
@@ -32,12 +30,12 @@ describe('a timeout before two failed attempts', { concurrency: true }, () => {
         assert.equal(context().attempt, 3);
         return draft;
       };
-      assert.deepEqual([await scene.run(lead, { isAgent }), scene.warned('runstate.agent')], [expected, warnings]);
+      assert.equal(await scene.run(lead), expected);
     });
   }
 });
 
-describe("a retry of an agent after a child's failure", { concurrency: true }, () => {
+describe("a retry after a child's failure", { concurrency: true }, () => {
   for (const isFollowed of [true, false]) {
     test(isFollowed ? 'keeps it if a step has followed it' : 'reopens it if nothing has followed it', async (scene) => {
       const { queue, failing } = subAgents(scene);
@@ -48,7 +46,7 @@ describe("a retry of an agent after a child's failure", { concurrency: true }, (
         return draft;
       };
       failing.add('buggy');
-      assert.match(await scene.run(lead, { ...AGENT, attempts: 2 }), /an outage/);
+      assert.match(await scene.run(lead, { attempts: 2 }), /an outage/);
       assert.equal(scene.warned('retry with --from-step'), Number(isFollowed));
       failing.clear();
       scene.again = true;
@@ -62,7 +60,7 @@ describe("a retry of an agent after a child's failure", { concurrency: true }, (
     const { queue, failing } = subAgents(scene);
     failing.add('buggy');
     const lead = () => queue('buggy').finally(() => scene.act('cleanup'));
-    assert.match(await scene.run(lead, AGENT), /a bug/);
+    assert.match(await scene.run(lead), /a bug/);
     failing.clear();
     await scene.server.advance(1);
     await scene.job.retry();
@@ -70,7 +68,7 @@ describe("a retry of an agent after a child's failure", { concurrency: true }, (
   });
 });
 
-describe("an agent's half-full history", { concurrency: true }, () => {
+describe('a half-full history', { concurrency: true }, () => {
   for (const [what, choose, expected] of [
     ['a timeout', lookAt, 'fallback'],
     ['the order of large results', (queue) => Promise.race([queue(`slow${LONG}`), queue(LONG)]), LONG],
@@ -85,14 +83,14 @@ describe("an agent's half-full history", { concurrency: true }, () => {
         await Promise.all([queue('slow'), queue(`slow${LONG}`)]);
         return draft;
       };
-      assert.deepEqual([await scene.runTwice(lead, AGENT), scene.server.warnings], [expected, []]);
+      assert.deepEqual([await scene.runTwice(lead), scene.server.warnings], [expected, []]);
     });
   }
 
   test('keeps a deadline through a pause', async (scene) => {
     const { queue } = subAgents(scene);
     const lead = () => fillHalf() && queue('slow', { timeout: '1h' }).catch(({ name }) => name);
-    await serve(scene, lead, { ...AGENT, pauseAfter: 0 });
+    await serve(scene, lead, { pauseAfter: 0 });
     await paused(scene);
     await scene.server.advance(3700);
     assert.equal(await result(scene), 'TimeoutError');
@@ -110,7 +108,7 @@ describe("an agent's half-full history", { concurrency: true }, () => {
         await receive('ok');
         return drafts;
       };
-      await scene.start(lead, AGENT);
+      await scene.start(lead);
       await scene.pause();
       const kept = (await notesOf(scene)).map(({ task, isReference }) => ['outcome' in task, isReference]);
       assert.deepEqual(kept, [
@@ -138,11 +136,11 @@ describe("an agent's half-full history", { concurrency: true }, () => {
       if (scene.effects.push(draft) === 1) throw new RetryLater(0);
       return context().attempt;
     };
-    assert.deepEqual([await scene.run(lead, AGENT), scene.effects], [2, [LONG, LONG]]);
+    assert.deepEqual([await scene.run(lead), scene.effects], [2, [LONG, LONG]]);
   });
 });
 
-describe("an agent's full history", { concurrency: true }, () => {
+describe('a full history', { concurrency: true }, () => {
   for (const [what, child, timeout] of [
     ['an ending', 'fast', undefined],
     ['a timeout', 'slow', 0.05],
@@ -155,19 +153,9 @@ describe("an agent's full history", { concurrency: true }, () => {
         currentStore().requireRoom = () => assert.fail(new NonRetryableError('the history is full'));
         return job.result({ timeout }).catch(({ name }) => scene.effects.push(name));
       };
-      await serve(scene, lead, { ...AGENT, pauseAfter: timeout === '1h' ? 0 : null });
+      await serve(scene, lead, { pauseAfter: timeout === '1h' ? 0 : null });
       await assert.rejects(result(scene), { message: /history is full/, attempts: 1 });
       assert.deepEqual(scene.effects, timeout === 0.05 ? ['TimeoutError'] : []);
     });
   }
-
-  test('does not discard the notes on open waits to make room', async (scene) => {
-    const lead = () => {
-      const store = currentStore();
-      store.appendNote(0, { timeouts: {}, open: { job: 0 } });
-      assert.throws(() => store.requireRoom(10_000), /history is full/);
-      return store.history.recordsWith('open').length;
-    };
-    assert.equal(await scene.run(lead, AGENT), 1);
-  });
 });

@@ -1,4 +1,4 @@
-// An agent's history has each result that it has got, in the order in which it got them.
+// A durable job's history has each result that it has got, in the order in which it got them.
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
@@ -9,10 +9,9 @@ import { subAgents } from '../durable/agents.js';
 import { STUCK, test } from '../durable/scene.js';
 import { eventually } from '../support/server.js';
 
-const AGENT = { isAgent: true };
-const APPROVED = { isAgent: true, approve: true };
+const APPROVED = { approve: true };
 
-describe('a retry of an agent', { concurrency: true }, () => {
+describe('a retry', { concurrency: true }, () => {
   test('keeps a failure that was read while another branch replayed', async (scene) => {
     const { queue, failing, started } = subAgents(scene);
     const lead = async () => {
@@ -28,7 +27,7 @@ describe('a retry of an agent', { concurrency: true }, () => {
       return text;
     };
     failing.add('buggy');
-    assert.match(await scene.run(lead, AGENT), /the database is down/);
+    assert.match(await scene.run(lead), /the database is down/);
     failing.clear();
     scene.again = true;
     await scene.job.retry();
@@ -46,7 +45,7 @@ describe('a retry of an agent', { concurrency: true }, () => {
       await receive('ok');
     };
     failing.add('buggy');
-    assert.match(await scene.run(lead, AGENT), /a bug/);
+    assert.match(await scene.run(lead), /a bug/);
     failing.clear();
     await scene.job.retry();
     await scene.pause();
@@ -65,7 +64,7 @@ describe('a retry of an agent', { concurrency: true }, () => {
       });
     };
     failing.add('buggy');
-    assert.match(await scene.run(lead, { ...AGENT, ...STUCK }), /a bug/);
+    assert.match(await scene.run(lead, { ...STUCK }), /a bug/);
     failing.clear();
     await scene.job.retry();
     assert.match(await scene.finish(), /The retry has reopened that failure.* If the job has undone earlier steps/);
@@ -74,7 +73,7 @@ describe('a retry of an agent', { concurrency: true }, () => {
   });
 });
 
-describe('a replay of an agent', { concurrency: true }, () => {
+describe('a replay', { concurrency: true }, () => {
   test('keeps the winner of a race if another branch waits for one of its jobs', async (scene) => {
     const { queue } = subAgents(scene);
     const lead = async () => {
@@ -122,7 +121,7 @@ describe('a replay of an agent', { concurrency: true }, () => {
       if (draft === 'a') throw new Error('a bad choice');
       return draft;
     };
-    assert.deepEqual([await scene.run(lead, AGENT), scene.warned('did not repeat')], ['b', 0]);
+    assert.deepEqual([await scene.run(lead), scene.warned('did not repeat')], ['b', 0]);
   });
 
   test('diverges if it omits a parallel result', async (scene) => {

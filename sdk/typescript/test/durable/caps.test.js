@@ -35,17 +35,11 @@ describe('with failAtCap', { concurrency: true }, () => {
         await scene.act(found);
         return (await receive('ok', { timeout: 0 })) ?? found;
       };
-      assert.match(await scene.run(lead, { failAtCap: true, isAgent: where === 'the handler' }), /BudgetExceededError/);
+      assert.match(await scene.run(lead, { failAtCap: true }), /BudgetExceededError/);
       await topUp(scene);
       assert.deepEqual([await scene.finish(), scene.effects], ['three results', ['refused', 'three results']]);
     });
   }
-
-  test('a job that is no agent can report a refusal in a step before it fails', async (scene) => {
-    const search = searchTool(scene);
-    assert.match(await scene.run(async () => scene.act(await search()), { failAtCap: true }), /BudgetExceededError/);
-    assert.deepEqual(scene.effects, ['refused', 'no results']);
-  });
 
   test('a parallel step that met no refusal keeps its result', async (scene) => {
     const { effects } = scene;

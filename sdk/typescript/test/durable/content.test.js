@@ -36,13 +36,11 @@ describe("a history's content", { concurrency: true }, () => {
     ]);
   });
 
-  for (const isAgent of [true, false]) {
-    test(`${isAgent ? 'has no' : 'has a'} warning if a step meets a stopped run, with isAgent ${isAgent}`, async (s) => {
-      const delegate = step(() => Promise.reject(new ScopeCancelledError('stopped')), { name: 'delegate' });
-      assert.equal(await s.run(() => delegate().catch(() => 'caught'), { isAgent }), 'caught');
-      assert.equal(s.server.warnings.length, isAgent ? 0 : 1);
-    });
-  }
+  test('has no warning if a step meets a stopped run', async (s) => {
+    const delegate = step(() => Promise.reject(new ScopeCancelledError('stopped')), { name: 'delegate' });
+    assert.equal(await s.run(() => delegate().catch(() => 'caught')), 'caught');
+    assert.deepEqual(s.server.warnings, []);
+  });
 
   test('shows replies, arguments, results, errors and messages if it is kept', async (s) => {
     const long = randomBytes(100_000).toString('hex'); // several parts
@@ -106,12 +104,10 @@ describe("a history's content", { concurrency: true }, () => {
     assert.deepEqual(found, ['AuthError true', 'AuthError true', 'did refund', 'did refund']);
   });
 
-  it('is kept only by a durable queue, from feature level 5', async (t) => {
-    const { rs } = await start(t, { featureLevel: 4 });
+  it('is kept only by a durable queue, and for at most a year', async (t) => {
+    const { rs } = await start(t);
     assert.throws(() => rs.queue('a', String, { keepHistory: '1d' }), /keepHistory: has no effect without durable/);
     assert.throws(() => rs.queue('b', String, { durable: true, keepHistory: '366d' }), /at most 365 days/);
-    rs.queue('c', String, { durable: true, keepHistory: '1d' });
-    await assert.rejects(rs.serve({ handleSignals: false }), /queue 'c' with keepHistory needs feature level 5/);
   });
 
   for (const { name, kind, failed, body, outcome, content } of cases('content', 'records')) {

@@ -7,8 +7,6 @@ import { ask, context, receive, step } from 'runstate-cluster-sdk';
 import { deferred, eventually } from '../support/server.js';
 import { STUCK, test } from './scene.js';
 
-const AGENT = { isAgent: true };
-
 describe('an ended try', { concurrency: true }, () => {
   test('does not run beside the next one', async (scene) => {
     const checkStock = async () => {
@@ -52,7 +50,7 @@ describe('an ended try', { concurrency: true }, () => {
       await scene.act('paid');
       await receipt;
     };
-    await scene.run(program, AGENT);
+    await scene.run(program);
     assert.deepEqual([scene.effects, scene.server.warnings], [['paid', 'receipt'], []]);
   });
 
@@ -64,7 +62,7 @@ describe('an ended try', { concurrency: true }, () => {
     const order = step(() => Promise.all([ask('Order it?', { notify: asked.resolve }), checkStock()]), {
       name: 'order',
     });
-    await scene.start(() => order().catch(() => receive('ok')), { ...AGENT, attempts: 1 });
+    await scene.start(() => order().catch(() => receive('ok')), { attempts: 1 });
     await scene.pause();
     await assert.rejects((await asked.promise).answer(true), (error) => error.details.reason === 'withdrawn');
     await scene.job.send('ok', 'done');
@@ -72,7 +70,7 @@ describe('an ended try', { concurrency: true }, () => {
   });
 });
 
-describe("an agent's passing error", { concurrency: true }, () => {
+describe('a passing error', { concurrency: true }, () => {
   for (const kind of ['step', 'model']) {
     test(`of a ${kind} is not final because a parallel branch has started a step`, async (scene) => {
       const program = async () => {
@@ -84,7 +82,7 @@ describe("an agent's passing error", { concurrency: true }, () => {
         await call;
         return 'done';
       };
-      assert.equal(await scene.run(program, { ...AGENT, attempts: 2 }), 'done');
+      assert.equal(await scene.run(program, { attempts: 2 }), 'done');
       assert.equal(scene.effects.filter((each) => each === 'other work').length, 1);
     });
   }
@@ -99,7 +97,7 @@ describe("an agent's passing error", { concurrency: true }, () => {
         throw error;
       }
     };
-    const error = await scene.run(program, { ...AGENT, ...STUCK, attempts: 3 });
+    const error = await scene.run(program, { ...STUCK, attempts: 3 });
     assert.match(error, /no answer\n.*`runstate retry tsk_\w+ --from-step 5`/);
     assert.deepEqual(scene.effects, ['book', 'try charge', 'release']);
   });
@@ -120,5 +118,5 @@ test('a divergence names a slot around a step', async (scene) => {
     await Promise.all([work('a'), work('b')]);
     await receive('ok');
   };
-  assert.match(await scene.restart(program, { approve: true, ...AGENT, ...STUCK }), /take it inside the step/);
+  assert.match(await scene.restart(program, { approve: true, ...STUCK }), /take it inside the step/);
 });

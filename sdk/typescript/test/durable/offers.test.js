@@ -4,12 +4,7 @@ import assert from 'node:assert/strict';
 import { receive, testing, use } from 'runstate-cluster-sdk';
 import { forever } from '../queues/helpers.js';
 import { eventually } from '../support/server.js';
-import { test as testWithScene } from './scene.js';
-
-/** From level 8, the cluster decides about an offer. Below it, the SDK does. */
-function test(name, run) {
-  for (const featureLevel of [7, 8]) testWithScene(`${name}, at level ${featureLevel}`, run, { featureLevel });
-}
+import { test } from './scene.js';
 
 /** Offers a message for each key, whose text is that key. */
 async function offer(job, ...keys) {

@@ -57,15 +57,6 @@ describe('a replay', () => {
     assert.deepEqual(await scene.finish(), ['notes on tides', 'notes on waves', true]);
   });
 
-  test('has no endings once the history is half full', async (scene) => {
-    const { proxy, client } = await scene.proxied();
-    const page = { historyId: 'h', lastRecord: 0, recordCount: 5000, bytes: 0, records: [], messages: [] };
-    [scene.rs, proxy.fault] = [client, ({ path }) => (path.includes('/steps?') ? json(200, page) : undefined)];
-    const child = research(scene);
-    assert.deepEqual(await scene.run(() => child('tides')), NOTES);
-    assert.ok(!proxy.requests.some(({ body }) => body.includes('"kind":"note"')));
-  });
-
   test('keeps the failure of a child that was retried, until the handler asks again', async (scene) => {
     const [child, seen] = [research(Object.assign(scene, { isDown: true })), []];
     const retry = step(
@@ -119,13 +110,13 @@ describe('a retry', () => {
     });
   }
 
-  it('keeps the ID that SDK 0.2.0 gave to the generation of the newest call, from feature level 5', async () => {
-    async function idSeen(generation, { level = 5, oldest = 1 } = {}) {
+  it('keeps the ID that SDK 0.2.0 gave to the generation of the newest call', async () => {
+    async function idSeen(generation, { oldest = 1 } = {}) {
       const call = async (_, { params: { taskId } }) => {
         if (Number(taskId) < oldest) throw new NotFoundError('purged');
         return { id: taskId, generation: Number(taskId), retryOf: taskId === '1' ? undefined : String(taskId - 1) };
       };
-      const space = { call, featureLevel: () => level };
+      const space = { call };
       const job = { taskId: '4', originId: '1', delivery: { message: { retryOf: '3' } }, space };
       const store = {
         load() {},
@@ -138,7 +129,7 @@ describe('a retry', () => {
       await openHistory({ job, store, settings: { version: 1 } });
       return job.jobId;
     }
-    const seen = [idSeen(1), idSeen(2), idSeen(1, { oldest: 4 }), idSeen(3, { oldest: 4 }), idSeen(1, { level: 4 })];
-    assert.deepEqual(await Promise.all(seen), ['1', '2', '1', '3', '4']);
+    const seen = [idSeen(1), idSeen(2), idSeen(1, { oldest: 4 }), idSeen(3, { oldest: 4 })];
+    assert.deepEqual(await Promise.all(seen), ['1', '2', '1', '3']);
   });
 });

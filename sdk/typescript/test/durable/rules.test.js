@@ -112,12 +112,6 @@ it('the key of a started step never changes', () => {
   for (const each of cases('durable', 'keys')) assert.equal(stepKey(each.history, each), each.key);
 });
 
-it('a history knows the format in which it began', () => {
-  for (const { name, records, first } of cases('durable', 'formats')) {
-    assert.equal(load(records).history.firstFormat() ?? null, first, name);
-  }
-});
-
 it('only a credential is a secret', () => {
   for (const { name, isSecret } of cases('durable', 'credentials')) {
     assert.equal(secretsOf('http://provider.test', { [name]: 'order-2027-0017' }).length > 0, isSecret, name);

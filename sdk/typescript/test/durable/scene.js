@@ -19,8 +19,8 @@ const opening = (system, user) => [
 ];
 
 /** Defines a test that gets a new scene. */
-export function test(name, run, serverOptions) {
-  it(name, async (t) => run(new Scene(await start(t, serverOptions)), t));
+export function test(name, run) {
+  it(name, async (t) => run(new Scene(await start(t)), t));
 }
 
 /** The world of one program. The provider numbers its replies: `draft-2` is the second, and its system prompt was `draft`. */
@@ -120,7 +120,7 @@ class Scene {
     }
   }
 
-  /** Defines the program's queue, or replaces its definition. With `isAgent`, it is an agent. */
+  /** Defines the program's queue, or replaces its definition. With `isAgent`, it has the defaults of `agent`. */
   define(program, { isAgent = false, ...given } = {}) {
     const options = { attempts: 4, backoff: 0, ...given };
     if (isAgent) return this.rs.agent('tickets', program, options);

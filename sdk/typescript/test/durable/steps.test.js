@@ -381,12 +381,6 @@ describe('a durable queue', () => {
     );
   });
 
-  it('needs feature level 4', async (t) => {
-    const { rs, serve } = await start(t, { featureLevel: 3 });
-    rs.queue('tickets', () => {}, { durable: true });
-    await assert.rejects(serve().ended, /queue 'tickets' with durable needs feature level 4/);
-  });
-
   it('rejects invalid options', () => {
     const { once, queue } = sdk;
     for (const [define, message] of [

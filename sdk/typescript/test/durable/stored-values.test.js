@@ -8,7 +8,6 @@ import { eventually } from '../support/server.js';
 import { STUCK, test } from './scene.js';
 
 const DIGEST = { sha256: 'ab'.repeat(32), bytes: 100_000 };
-const AGENT = { isAgent: true, pauseAfter: null };
 
 const echo = step((text) => text, { name: 'echo' });
 const browse = step(async () => [(await echo(LARGE)) === LARGE, await receive('ok')], { name: 'browse' });
@@ -20,15 +19,14 @@ function useStore(scene) {
   return payloadStore;
 }
 
-for (const [isAgent, extra, objects] of [
-  [true, '', 0],
-  [true, 'x', 1],
-  [false, 'x', 0],
+for (const [extra, objects] of [
+  ['', 0],
+  ['x', 1],
 ]) {
-  test(`${isAgent ? 'an agent' : 'a queue'} stores ${objects} results of ${65_536 + extra.length} bytes`, async (scene) => {
+  test(`a job stores ${objects} results of ${65_536 + extra.length} bytes`, async (scene) => {
     const store = useStore(scene);
     const text = 'é'.repeat(32_767) + extra;
-    assert.equal(await scene.runTwice(() => echo(text), { isAgent }), text);
+    assert.equal(await scene.runTwice(() => echo(text)), text);
     assert.equal(store.objects.size, objects);
   });
 }
@@ -64,7 +62,7 @@ test('small messages are sent as they are, and none passes for a reference', asy
   assert.deepEqual(await scene.finish(), messages);
 });
 
-test('an agent waits through an outage at every use, and replays without the store', async (scene) => {
+test('a job waits through an outage at every use, and replays without the store', async (scene) => {
   const store = useStore(scene);
   const child = scene.rs.queue('child', (text) => `${text}!`);
   const calls = [
@@ -83,13 +81,7 @@ test('an agent waits through an outage at every use, and replays without the sto
     store.outage = 2; // for the reads before the replay
     return results;
   };
-  assert.deepEqual(await scene.runTwice(program, AGENT), [
-    `did ${LARGE}`,
-    undefined,
-    LARGE,
-    `${LARGE}!`,
-    [`${LARGE}.!`],
-  ]);
+  assert.deepEqual(await scene.runTwice(program), [`did ${LARGE}`, undefined, LARGE, `${LARGE}!`, [`${LARGE}.!`]]);
   assert.deepEqual([scene.effects.length, store.failed], [1, 12]);
 });
 
@@ -102,7 +94,7 @@ test('a slow read does not reorder parallel branches', async (scene) => {
     store.outage = 5;
     return order;
   };
-  assert.deepEqual(await scene.runTwice(program, AGENT), ['large', 'small']);
+  assert.deepEqual(await scene.runTwice(program), ['large', 'small']);
 });
 
 test('a job does not sleep through a message whose read outlasts a pause', async (scene) => {
@@ -122,7 +114,7 @@ test('a job does not sleep through a message whose read outlasts a pause', async
 test('a missing object fails the job, and a retry resumes after its restore', async (scene) => {
   const store = useStore(scene);
   const content = async () => (await scene.job.steps({ content: true }))[1].content;
-  await scene.start(catchingAll, AGENT);
+  await scene.start(catchingAll);
   await scene.pause();
   assert.equal((await content()).result, LARGE);
   assert.equal((await scene.rs.checkReplay({ progress: false })).passed, 1);
@@ -152,16 +144,15 @@ test('a process without a store neither sends nor receives a large message', asy
   assert.deepEqual(await scene.finish(), [true, LARGE]);
 });
 
-for (const [isAgent, text, advice] of [
-  [true, LARGE, /history, set a payload store/],
-  [false, LARGE, /`runstate.agent`, and set a payload store/],
-  [false, 'small', /several jobs\.$/],
+for (const [text, advice] of [
+  [LARGE, /history, set a payload store/],
+  ['small', /several jobs\.$/],
 ]) {
   test(`the advice for a full history matches ${advice}`, async (scene) => {
     const program = async () => {
       await echo(text);
       routines.getStore().execution.store.requireRoom(1, 16 << 20);
     };
-    assert.match(await scene.run(program, { isAgent }), advice);
+    assert.match(await scene.run(program), advice);
   });
 }

@@ -57,13 +57,6 @@ describe('receiveAny', () => {
     assert.equal(await scene.run(program), null);
   });
 
-  it('needs feature level 5', async (t) => {
-    const { rs, serve } = await start(t, { featureLevel: 4 });
-    const queue = rs.queue('tickets', () => receiveAny(['a', 'b']), { durable: true, attempts: 1 });
-    serve();
-    await assert.rejects(queue(1), /receiveAny needs feature level 5/);
-  });
-
   for (const inStep of [false, true]) {
     test(`is named by the warning about a race in ${inStep ? 'a step' : 'the handler'}`, async (scene) => {
       const race = () =>

@@ -192,16 +192,6 @@ describe('the lists of questions', () => {
     await scene.pause();
     assert.deepEqual(dataOf(await scene.job.questions()), drafts);
   });
-
-  it('need feature level 7, like ask and answer', async (t) => {
-    const { rs, serve } = await start(t, { featureLevel: 6 });
-    const queue = rs.agent('tickets', (asks) => (asks ? ask('Pay 5?') : receive('ok')), { attempts: 1 });
-    serve();
-    const job = await queue.send(false);
-    const waiting = await eventually(async () => (await queue.waiting())[0]);
-    const calls = [queue(true), rs.question('qst_1'), rs.questions(), queue.questions(), job.questions()];
-    await Promise.all([...calls, waiting.answer(true)].map((call) => assert.rejects(call, /needs feature level 7/)));
-  });
 });
 
 describe('a replay check', () => {

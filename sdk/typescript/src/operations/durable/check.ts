@@ -49,7 +49,7 @@ export class Check {
     // It has what a handler's calls read of a delivery. Nobody renews the lease, and the cluster does not know it.
     const lease = { signal: new AbortController().signal, proof: { token }, throwIfLost() {}, lose() {} };
     this.#delivery = { space, message, lease, description: `job ${message.taskId}` } as unknown as LeasedMessage;
-    const options = { readOnly: true, isAgent: settings.isAgent, build: space.connection.config.build };
+    const options = { readOnly: true, build: space.connection.config.build };
     this.store = new Store(this.#delivery, settings.version, undefined, options);
   }
 

@@ -11,7 +11,7 @@ import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './history/exceptions.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
-import { openResults } from './other-jobs/results.js';
+import { RecordedResults } from './other-jobs/recorded-results.js';
 import { regions } from './state/regions.js';
 import { type Execution, type NotedCall, Routine } from './state/routines.js';
 import type { CallMatch, HistoryRecord } from './history/rules.js';
@@ -66,7 +66,7 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
       // It counts as running, or a wait in another branch would cut this one off at every wake.
       result = await regions.getStore()!.track(Promise.resolve(step.afterImport(result)));
     }
-    if (step.sentJob) routine.results.noteSent?.(step.sentJob(result), outcome);
+    if (step.sentJob) routine.results.noteSent(step.sentJob(result), outcome);
     return result;
   }
   const error = rebuild(body.error as Description, step.errors);
@@ -117,7 +117,7 @@ export async function replayOr(
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
   const key = stepKey(execution.store.id, start);
-  const inner = new Routine(execution, openResults, start.number, step.name, key, routine);
+  const inner = new Routine(execution, RecordedResults, start.number, step.name, key, routine);
   const region = regions.getStore()!.child({ isStep: true });
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => runFunction(inner, () => step.run(key)))]);

@@ -10,7 +10,7 @@ import { findUnread, forgetRestart, restartAfter } from './engine/early-errors.j
 import { nextTry, reportTry } from './state/identity.js';
 import { reportOpenWaits } from './other-jobs/job-waits.js';
 import { Pauser } from './other-jobs/pauses.js';
-import { openResults } from './other-jobs/results.js';
+import { RecordedResults } from './other-jobs/recorded-results.js';
 import { Region, regions } from './state/regions.js';
 import { limitRestart, Restart } from './state/restarts.js';
 import { type Execution, Routine, runningAttempts } from './state/routines.js';
@@ -24,7 +24,7 @@ const ENDED = 'the attempt has ended, and the next one resumes from the history'
 /** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
 export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
   const { job, store, settings, end } = execution;
-  const routine = new Routine(execution, openResults);
+  const routine = new Routine(execution, RecordedResults);
   const region = new Region(job.signal, execution.end.closed, settings.stallMs);
   execution.region = region;
   const cancelWarning = warnIfHeldUp(execution);
@@ -52,7 +52,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   job.signal.throwIfAborted();
   if (execution.conclude() === undefined && outcome.status === 'rejected') {
     // The handler's error is not recorded, so it needs a restart only if another version may follow.
-    if (unread && !routine.results.isOnTrial && nextTry(execution)) {
+    if (unread && nextTry(execution)) {
       await regions.run(region, () => restartAfter(routine, error, unread)).catch(() => {});
     }
     if (end.interrupt === undefined) afterError(routine, error);
@@ -74,7 +74,6 @@ function endOf({ hasThrown }: Routine, outcome: PromiseSettledResult<unknown>): 
 /** Writes the notes on which a handler's result depends, or else interrupts the attempt. */
 function writeLastNotes(routine: Routine): void {
   try {
-    routine.results.noteProgress?.();
     routine.results.write();
   } catch (full) {
     routine.execution.end.stop(full);
@@ -104,7 +103,7 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
   if (changed || store.hasAppended || !records.some(({ kind }) => kind === 'step')) return;
   const replayed = records.filter(({ number }) => number < (routine.replay.awaited?.number ?? Infinity));
   const isTypo = error instanceof ReferenceError;
-  const hasFinalChild = store.isAgent && !followsFailedJob(error) && hasHandledFailedJob(records);
+  const hasFinalChild = !followsFailedJob(error) && hasHandledFailedJob(records);
   if (isFailure && !isTypo && (hasFinalChild || replayed.some(({ kind, failed }) => kind === 'model' || failed))) {
     job.space.session.warn(
       `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +

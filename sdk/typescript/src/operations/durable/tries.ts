@@ -35,11 +35,9 @@ export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Pr
     routine.ending = 'returned';
     routine.skipNotes();
     await waitForTurn(routine, undefined);
-    if (execution.store.isAgent) {
-      // A client may end a stream at its timeout without reading the error, which is then not recorded yet.
-      const aborted = [...routine.responses].flatMap(([ended, stream]) => (stream.isAborted() ? [ended] : []));
-      await Promise.allSettled(aborted);
-    }
+    // A client may end a stream at its timeout without reading the error, which is then not recorded yet.
+    const aborted = [...routine.responses].flatMap(([ended, stream]) => (stream.isAborted() ? [ended] : []));
+    await Promise.allSettled(aborted);
     if (!(isCutShort(routine, region) || execution.isUnwinding(region))) throwIfModelHasFailed(routine);
     return value;
   } catch (error) {
@@ -87,15 +85,14 @@ function noteThrown(routine: Routine, error: unknown): void {
 export function afterError(routine: Routine, error: unknown): boolean {
   const { check, end } = routine.execution;
   if (check) return false;
-  let replacement: unknown;
   try {
-    replacement = routine.results.afterError(error, endsAttempt(error) && !(error instanceof RetryLater));
+    routine.results.afterError(error, endsAttempt(error) && !(error instanceof RetryLater));
     if (!endsAttempt(error)) doubt(routine, error);
+    return false;
   } catch (full) {
-    replacement = full;
+    end.stop(full);
+    return true;
   }
-  if (replacement !== undefined) end.stop(replacement);
-  return replacement !== undefined;
 }
 
 /** Some clients end a stream without throwing its error, so that the routine returns an empty answer. */
@@ -107,12 +104,7 @@ function throwIfModelHasFailed(routine: Routine): void {
   const who = routine.number === HANDLER ? 'its handler' : 'a step';
   const text = shorten(failureText(failure.body), LOGGED_CHARACTERS);
   const problem = `${who} returned although its last call of model '${failure.name ?? ''}' had failed (${text})`;
-  if (store.isAgent)
-    throw new Error(`${problem}. To go on without that answer, call another model or a step after it.`);
-  store.warnOfPlainRule(
-    'hidden model error',
-    `may get an incomplete result, because ${problem}. To fail such attempts, define its queue with \`runstate.agent\`.`,
-  );
+  throw new Error(`${problem}. To go on without that answer, call another model or a step after it.`);
 }
 
 /** A wait that found no message never settles, so code that returns has not awaited it. */

@@ -44,16 +44,14 @@ export function warnIfLate({ end, job }: Execution): void {
   );
 }
 
-/** Returns the error for a wait without a history. Fails the agent that the caller works for, if that is known. */
+/** Returns the error for a wait without a history. Fails the durable job that the caller works for, if that is known. */
 export function refuseWait(verb: string, message: string): ConfigError {
   const job = currentJob();
   const attempts = [...runningAttempts];
   const owner = attempts.find((attempt) => attempt.job === job);
   const cause = `${verb} was called in a \`once\` function, which cannot wait. Make that function a step.`;
-  if (owner?.store.isAgent) {
+  if (owner !== undefined) {
     owner.end.stop(new NonRetryableError(cause));
-  } else if (owner !== undefined) {
-    job!.space.session.warn(`job ${job!.taskId} may continue without its answer: ${cause}`);
   } else if (job === undefined) {
     attempts[0]?.job.space.session.warn(
       `${verb} was refused, because its caller belongs to no job. A job may now continue without its answer. ${REMEDY}`,

@@ -62,7 +62,6 @@ export class Attempt {
     this.#received = job.delivery;
     this.#call = call;
     job.failsAtCap = queue.failAtCap === true;
-    job.isAgent = queue.isAgent;
     job.ownRuns = [address.scopeId, job.delivery.message.scopeId, run.knownId];
     const isRunning = (): boolean => this.#durable?.region?.hasRunningCode ?? this.#isInHandler;
     this.#hookHold = job.delivery.message.hasHook ? new HookHold(job.delivery, isRunning) : undefined;
@@ -88,8 +87,7 @@ export class Attempt {
     const isListed = (error: unknown): boolean => this.#isListed(error);
     const backoffMs = (): number => retries.delayMs(message.attempt, false)!;
     const { build } = this.#received.space.connection.config;
-    const store =
-      settings && new Store(this.#received, settings.version, settings.keepMs, { isAgent: settings.isAgent, build });
+    const store = settings && new Store(this.#received, settings.version, settings.keepMs, { build });
     const hooks = { isHook: this.#queue.hookOf !== undefined, hasUndo: this.#queue.hook?.hookOf?.undo };
     const durable =
       store && new Execution(this.#job, store, { ...settings, ...hooks, isStopping, isListed, backoffMs });
@@ -210,8 +208,8 @@ export class Attempt {
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
-    // Each further attempt of an agent would meet the same failure, for minutes at every level of a tree.
-    const isFutile = this.#durable?.store.isAgent === true && followsFailedJob(error);
+    // Each further attempt of a durable job would meet the same failure, for minutes at every level of a tree.
+    const isFutile = this.#durable !== undefined && followsFailedJob(error);
     const retry = verdict === 'retry' && !isFutile;
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
     const { remedy } = this.#job;

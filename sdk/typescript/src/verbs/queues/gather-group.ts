@@ -126,7 +126,7 @@ export class GatherGroup {
       callerTaskId: threshold === undefined ? currentJob()?.taskId : undefined,
       cancelWithOwner: this.#owner !== undefined || undefined,
       ownerStep: step?.number,
-      cancelWithStep: step?.execution.store.isAgent,
+      cancelWithStep: step !== undefined || undefined,
     } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });

@@ -9,7 +9,7 @@ import { waiting } from '../../operations/deadlocks/waits.js';
 import { evaluating, isLate } from '../../operations/durable/other-jobs/job-waits.js';
 import { watchingOwnTimer } from '../../operations/durable/other-jobs/own-timers.js';
 import { regions } from '../../operations/durable/state/regions.js';
-import type { JobWait } from '../../operations/durable/state/routines.js';
+import type { ExecutionSettings, JobWait } from '../../operations/durable/state/routines.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
 import { isReference, unescaped, unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';
@@ -50,7 +50,7 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
 interface Source {
   run: Run;
   name: string;
-  isAgent: boolean;
+  durable: ExecutionSettings | undefined;
   jobs: JobSettings;
   submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>, run: Run): Promise<T>;
 }
@@ -322,10 +322,10 @@ class Tally {
       throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
     }
     const expectsAll = this.options.need === undefined && !this.options.accept;
-    if (first !== undefined && expectsAll && this.queue.isAgent) {
+    if (first !== undefined && expectsAll && this.queue.durable) {
       const cause = await error(first);
       const message =
-        `gather: ${failures.length} of ${inputs.length} inputs of agent '${this.queue.name}' failed. To go on without ` +
+        `gather: ${failures.length} of ${inputs.length} inputs of queue '${this.queue.name}' failed. To go on without ` +
         `them, pass need or returnExceptions. The first error: ${cause.message}`;
       throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
     }

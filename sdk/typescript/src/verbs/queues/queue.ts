@@ -12,9 +12,7 @@ import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.j
 import { ConfigError, StoppedError } from '../../errors.js';
 import type { AnyFunction } from '../../operations/call-tracking.js';
 import { traceSend } from '../../operations/consuming/tracing.js';
-import { rename } from '../../operations/durable/other-jobs/children.js';
 import { interruptible } from '../../operations/durable/state/regions.js';
-import { routines } from '../../operations/durable/state/routines.js';
 import type { ExecutionSettings } from '../../operations/durable/state/routines.js';
 import { writePrepared } from '../../operations/durable/engine/stored-values.js';
 import { toolPattern } from '../../operations/durable/warnings/tools.js';
@@ -198,9 +196,9 @@ export interface Queue<I = unknown, R = unknown> {
    * Each call uses its own child run, so it does not reuse the results of earlier calls, unless it has their `name`.
    * In a handler, the call ends with the attempt. In a durable job, it is a step, and has a name by default.
    *
-   * @returns The accepted results in input order. Failed jobs and rejected results are omitted. An agent omits them only
-   *   with `need` or `accept`.
-   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`, or this queue is an agent
+   * @returns The accepted results in input order. Failed jobs and rejected results are omitted. A durable queue omits them
+   *   only with `need` or `accept`.
+   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`, or this queue is durable
    *   and a job has failed. In a job with `failAtCap: true`, also instead of omitting a job that a budget has refused.
    * @throws TimeoutError There were not enough results within `timeout`.
    * @throws ConflictError An earlier call with this `name` had another queue, other inputs or another `need`.
@@ -278,11 +276,12 @@ export class QueueDefinition {
   readonly failAtCap: boolean | undefined;
   /** `undefined` unless the queue is durable. */
   readonly durable: ExecutionSettings | undefined;
-  readonly isAgent: boolean;
   /** The definition of its failure hook. */
   hook: QueueDefinition | undefined;
   /** What it is the failure hook of. */
   hookOf: { queue: QueueDefinition; undo: boolean } | undefined;
+  /** Whether it has the defaults of `agent`. */
+  readonly #isAgent: boolean;
   readonly #attempts: number | undefined;
   readonly #outageGraceMs: number | undefined;
 
@@ -295,8 +294,10 @@ export class QueueDefinition {
   ) {
     checkName(name, verb);
     if (handler !== undefined) checkFunction(handler, verb);
-    this.isAgent = verb === 'agent';
-    const options = this.isAgent ? withAgentDefaults(given) : checkOptions(given, [...SHARED_OPTIONS, 'durable'], verb);
+    this.#isAgent = verb === 'agent';
+    const options = this.#isAgent
+      ? withAgentDefaults(given)
+      : checkOptions(given, [...SHARED_OPTIONS, 'durable'], verb);
     this.#attempts = options.attempts == null ? undefined : checkAttempts(options.attempts);
     this.requirements = new Requirements(options);
     this.retries = new RetryPolicy(options);
@@ -313,10 +314,10 @@ export class QueueDefinition {
     if (this.failAtCap !== undefined && typeof this.failAtCap !== 'boolean') {
       throw new ConfigError(`failAtCap: must be true or false, not ${show(this.failAtCap)}`);
     }
-    this.durable = durableSettings(options, this.isAgent);
+    this.durable = durableSettings(options);
     if (options.durable && handler && 'forget' in handler) {
       throw new ConfigError(
-        `queue '${name}': ${this.isAgent ? 'agent' : 'durable'} has no effect on a handler under once, whose work is ` +
+        `queue '${name}': ${this.#isAgent ? 'agent' : 'durable'} has no effect on a handler under once, whose work is ` +
           'not recorded; remove once, since the queue already shares the result of an input',
       );
     }
@@ -343,7 +344,7 @@ export class QueueDefinition {
 
   /** An agent starts no step or model call without the cluster, so it does little harm beside a successor. */
   get outageGraceMs(): number | undefined {
-    if (this.#outageGraceMs !== undefined || !this.isAgent) return this.#outageGraceMs;
+    if (this.#outageGraceMs !== undefined || !this.#isAgent) return this.#outageGraceMs;
     return this.run.space.connection.config.outageGraceMs ?? AGENT_GRACE_MS;
   }
 
@@ -373,7 +374,7 @@ export class QueueDefinition {
 
   /** Declares an agent's default attempts. Only a worker does, because a producer cannot know the worker's options. */
   async declareDefaults(space: Space, signal: AbortSignal | undefined): Promise<void> {
-    if (this.isAgent && this.#attempts === undefined) await declareAgentAttempts(space, this.name, signal);
+    if (this.#isAgent && this.#attempts === undefined) await declareAgentAttempts(space, this.name, signal);
   }
 
   /** Calls `submit` with the address for the jobs that the caller sends now, by default to its current run. */
@@ -432,9 +433,7 @@ export class QueueDefinition {
         query: { scopeId, mailboxId, taskKey: request.taskKey },
         signal,
       });
-      const taskId = tasks[0]?.id ?? `tsk_not_imported_${oldId}`;
-      rename(routines.getStore()!, oldId, taskId, mailboxId);
-      return [taskId, mailboxId];
+      return [tasks[0]?.id ?? `tsk_not_imported_${oldId}`, mailboxId];
     };
     const [taskId, mailboxId] = await sendJobAsStep<[string, string]>(`send:${this.name}`, request.taskKey, {
       run: currentRun(this.run),
@@ -461,7 +460,7 @@ function withAgentDefaults(given: AgentOptions<never, never> & { durable?: unkno
   };
 }
 
-function durableSettings(options: QueueOptions<never, never>, isAgent: boolean): ExecutionSettings | undefined {
+function durableSettings(options: QueueOptions<never, never>): ExecutionSettings | undefined {
   const { durable = false, replayTimeout, pauseAfter, keepHistory, repeatableTools = [], stream = false } = options;
   const choice = parseChoice(stream);
   if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
@@ -495,7 +494,6 @@ function durableSettings(options: QueueOptions<never, never>, isAgent: boolean):
     keepMs,
     pauseMs: pauseAfter === undefined ? undefined : durationMs(pauseAfter, 'pauseAfter'),
     repeatableTools: repeatableTools.map(toolPattern),
-    isAgent,
     stream: choice,
   };
 }

@@ -59,8 +59,7 @@ function confirm(routine: Routine): Promise<void> {
 
 function checkAttempt(routine: Routine): void {
   const { settings, store } = routine.execution;
-  // Any other job may first tell its customer in a step, as it could with SDK 0.4.0.
-  if (store.isAgent) throwIfCutShortByCap(routine);
+  throwIfCutShortByCap(routine);
   if (settings.isStopping?.()) throw routine.interrupt(new RetryLater(0));
   try {
     store.requireRoom();

@@ -14,7 +14,7 @@ import { repairAdvice } from '../warnings/divergence.js';
 export function doubt(routine: Routine, error: unknown): void {
   const { job, store } = routine.execution;
   // Without branches, every later call depends on the error.
-  if (!(store.isComplete && routine.hasBranches)) return;
+  if (!routine.hasBranches) return;
   const outcomes = causesOf(error).flatMap((cause) => routine.errors.get(cause) ?? []);
   // A provider's client makes its own error of a response.
   const failures = outcomes.length > 0 ? outcomes : [store.history.uncuredFailure(routine.number) ?? []].flat();

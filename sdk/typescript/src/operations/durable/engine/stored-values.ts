@@ -22,7 +22,7 @@ export async function loadRecorded(execution: Execution): Promise<void> {
   for (const { parent, body } of outcomes) {
     if (!finished.has(parent)) await load(execution, job.space, body.stored);
   }
-  for (const { parent, body } of store.isAgent ? store.history.recordsWith('task') : []) {
+  for (const { parent, body } of store.history.recordsWith('task')) {
     // Its job may belong to a client with another store, so the wait for that job decides about an error.
     if (!finished.has(parent)) await load(execution, job.space, (body.task as Task).outcome).catch(() => {});
   }
@@ -62,8 +62,8 @@ export async function receiveNext(
 }
 
 /** Returns whether the result in the body of a step's outcome belongs in the store. */
-export function belongsInStore({ store, job }: Execution, { value }: Body): boolean {
-  return store.isAgent && hasStore(job.space) && Buffer.byteLength(value as string) > PAYLOAD_BYTES;
+export function belongsInStore({ job }: Execution, { value }: Body): boolean {
+  return hasStore(job.space) && Buffer.byteLength(value as string) > PAYLOAD_BYTES;
 }
 
 /** Writes that result, and returns the body to record instead. */

@@ -3,7 +3,7 @@
 import { DivergedError } from '../../../errors.js';
 import type { HistoryRecord } from '../history/rules.js';
 import { otherBuilds } from '../state/builds.js';
-import { Restart, UNFIT_RESULT } from '../state/restarts.js';
+import { Restart } from '../state/restarts.js';
 import type { NotedCall, Routine } from '../state/routines.js';
 import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL, repairAdvice } from '../warnings/divergence.js';
 
@@ -18,9 +18,8 @@ const NEEDS_OWN_BUILD = 'give that code a RUNSTATE_BUILD of its own, and retry t
 
 /** Returns what the attempt ends with. */
 export function endStuckReplay(routine: Routine, call: NotedCall | undefined): Error {
-  const { replay, results } = routine;
+  const { replay } = routine;
   const { store, job, check } = routine.execution;
-  if (results.restore?.()) return new Restart(UNFIT_RESULT);
   if (replay.doubted.length > 0) {
     try {
       store.appendNote(routine.number, {

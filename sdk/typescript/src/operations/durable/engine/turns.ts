@@ -23,17 +23,16 @@ export async function waitForTurn(
   call?: NotedCall,
   signal?: AbortSignal,
 ): Promise<void> {
-  const { execution, replay, results } = routine;
+  const { execution, replay } = routine;
   const { stallMs } = execution.settings;
   let since: number | undefined;
   while (!replay.isNext(record)) {
     // A step's next try makes the calls that its last one has left out.
     if (execution.end.closed.aborted || routine.hasThrown) throw routine.interrupt();
     since ??= execution.now();
-    const longestMs = results.limitStall?.(stallMs, record === undefined) ?? stallMs;
-    const ms = Math.max(since, execution.progressAt) + longestMs - execution.now();
-    if (ms > 0) await abortable(routine.sleepUntilTurn(record, Math.max(ms, TICK_MS)), signal);
-    else if (!results.giveWay?.()) throw routine.interrupt(endStuckReplay(routine, call));
+    const ms = Math.max(since, execution.progressAt) + stallMs - execution.now();
+    if (ms <= 0) throw routine.interrupt(endStuckReplay(routine, call));
+    await abortable(routine.sleepUntilTurn(record, Math.max(ms, TICK_MS)), signal);
   }
 }
 

@@ -12,7 +12,7 @@ import type { Reference } from '../../payloads.js';
 import { type Description, rebuild } from './exceptions.js';
 
 export const HANDLER = 0;
-// The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
+// The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that stored records keep theirs.
 const CONVERSATIONS = [
   ['conversation', 'ambiguous'],
   ['conversation2', 'ambiguous2'],
@@ -33,12 +33,10 @@ export interface Body {
   worker?: number;
   /** The hashes of a call's parts. */
   parts?: Record<string, string> | undefined;
-  /** The format in which the history began, from format 3 on. */
+  /** The format in which the history began. */
   firstFormat?: number;
   /** The `RUNSTATE_BUILD` of the worker that has recorded a call. */
   build?: string | undefined;
-  /** Whether the job follows the rules of `agent`. */
-  agent?: boolean;
   /** The end of a step's idempotency key. */
   suffix?: string;
   conversation?: string;
@@ -81,6 +79,11 @@ export interface HistoryRecord {
   size: number;
   /** The generation of the job that appended it, if it was read from the cluster. */
   generation?: number;
+}
+
+/** Returns the name under which the waits for a job that have a timeout are counted. */
+export function timeoutsOf(job: string): string {
+  return `${job} with a timeout`;
 }
 
 export function isStart({ kind }: { kind: string }): boolean {
@@ -190,12 +193,6 @@ export class History {
     return this.recordsIn(HANDLER).find(({ body }) => 'key' in body);
   }
 
-  /** Returns the format in which it began, if it has a call. Workers of format 1 recorded no `job`. */
-  firstFormat(): number | undefined {
-    const first = this.firstCall()?.body;
-    return first && (first.firstFormat ?? ('job' in first ? 2 : 1));
-  }
-
   /** Returns the newest start or model call of any routine. */
   newestCall(): HistoryRecord | undefined {
     return this.#newestWith('key');
@@ -208,11 +205,6 @@ export class History {
 
   #all(): HistoryRecord[] {
     return [...this.#routines.values()].flatMap((routine) => [...routine]);
-  }
-
-  /** Returns the number of the newest outcome that has received a message, or 0. */
-  lastReceipt(): number {
-    return Math.max(0, ...this.#all().map(({ number, receives }) => (receives ? number : 0)));
   }
 
   /** Returns whether a later record is a call or an outcome, or moves the job to another version. */

@@ -24,28 +24,8 @@ import type { JobStream } from '../../streams/job-streams.js';
 import { failureText, shorten } from './content.js';
 import { type Description, toJson } from './exceptions.js';
 import { type Body, HANDLER, History, type HistoryRecord, isAbortedOnPurpose, isStart, placeOf } from './rules.js';
+import { FORMAT, Origin, upcast } from './upcast.js';
 
-/** The newest format that this SDK reads, in which the history of an agent begins. */
-export const FORMAT = 5;
-/** The format from which a history has all that its routines have seen of other jobs. */
-const COMPLETE_FORMAT = 5;
-/** The format in which any other history begins, so that workers of SDK 0.4.0 can resume it. */
-const PLAIN_FORMAT = 3;
-/** A worker of an earlier format would ignore these fields, and misread the job. */
-const FORMATS_BY_FIELD: Record<string, number> = {
-  suffix: 2,
-  version: 2,
-  firstFormat: 3,
-  shortKey: 3,
-  ordered: 3,
-  deadline: 3,
-  isReference: 3,
-  agent: 4,
-  askedAt: 4,
-  stored: 4,
-  awaits: 5,
-  misses: 5,
-};
 // These seven are the cluster's limits.
 const RECORDS_MAX = 10_000;
 const BYTES_MAX = 16 << 20;
@@ -107,18 +87,12 @@ export class Store {
   id = '';
   /** The records, including those that are still being written. */
   readonly history = new History();
-  /** The format in which it began. */
-  firstFormat: number;
-  /** Whether the job follows the rules of `agent`. Its first call decides, or else the worker. */
-  isAgent: boolean;
+  /** What its first worker did not record. */
+  origin = new Origin();
   /** The numbers of the records that were appended before an import. */
   readonly imported = new Set<number>();
-  /** The notes on other jobs, by their IDs. */
+  /** The endings of other jobs, by their IDs. An import changes the IDs, so it leaves none. */
   readonly children = new Map<string, HistoryRecord[]>();
-  /** Those from before an import, whose IDs may now belong to unrelated jobs. */
-  readonly importedChildren = new Map<string, HistoryRecord[]>();
-  /** The IDs that other jobs had before an import, by their current ones. */
-  readonly formerIds = new Map<string, string>();
   /** Whether an earlier attempt has left records. */
   isResumed = false;
   /** The number of the last record of an earlier attempt, or 0. */
@@ -153,7 +127,6 @@ export class Store {
   readonly #texts = new Map<string, string>();
   #hasLargeResult = false;
   #startedAtMs = Date.now();
-  #format = 1;
   #lastRecord = 0;
   #lastMessage = 0;
   #count = 0;
@@ -167,15 +140,9 @@ export class Store {
     delivery: LeasedMessage,
     workerVersion: number,
     keepMs: number | undefined,
-    {
-      readOnly = false,
-      isAgent = false,
-      build,
-    }: { readOnly?: boolean; isAgent?: boolean; build?: string | undefined } = {},
+    { readOnly = false, build }: { readOnly?: boolean; build?: string | undefined } = {},
   ) {
     this.history.build = build;
-    this.isAgent = isAgent;
-    this.firstFormat = isAgent ? FORMAT : PLAIN_FORMAT;
     this.#readOnly = readOnly;
     this.keepMs = keepMs;
     this.#workerVersion = workerVersion;
@@ -196,38 +163,20 @@ export class Store {
       if (row.kind !== 'part') heads.push({ row, parts: [row.body!] });
       else if (last && row.number === last.row.number + last.parts.length) last.parts.push(row.body!);
     }
+    const stored: HistoryRecord[] = [];
     for (const { row, parts } of heads) {
       const body = decode(parts.join(''));
       // Without a body, its worker died between two parts.
       if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
-      else this.#add({ ...recordOf(row, body, parts), generation: row.generation });
+      else stored.push({ ...recordOf(row, body, parts), generation: row.generation });
     }
-    this.#findFormat();
+    const { records, origin } = upcast(stored, this.imported, { isHalfFull: this.isHalfFull });
+    this.origin = origin;
+    records.forEach((record) => this.#add(record));
     const [startNote] = this.history.notesIn(HANDLER, 'startedAt');
     this.hasStartNote = startNote !== undefined;
     if (startNote) this.#startedAtMs = startNote.body.startedAt as number;
     else if (heads[0]) this.#startedAtMs = Date.parse(heads[0].row.at);
-  }
-
-  /** Keeps the rules under which the history has begun. Before its first call, its notes on jobs show them. */
-  #findFormat(): void {
-    const { history } = this;
-    const firstCall = history.firstCall();
-    const has = (field: string): boolean => history.recordsWith(field).length > 0;
-    if (firstCall) {
-      this.firstFormat = history.firstFormat()!;
-      this.isAgent = firstCall.body.agent === true;
-    } else if (has('awaits') || has('misses')) {
-      this.firstFormat = COMPLETE_FORMAT;
-      this.isAgent = true;
-    } else if (has('child') || has('timeouts')) {
-      this.firstFormat = Math.min(this.firstFormat, COMPLETE_FORMAT - 1);
-    }
-  }
-
-  /** Whether a call without a record is known not to have returned. */
-  get isComplete(): boolean {
-    return this.firstFormat >= COMPLETE_FORMAT;
   }
 
   /** Returns when the job began. The first call notes that, before any record that could depend on it. */
@@ -239,10 +188,9 @@ export class Store {
 
   #add(record: HistoryRecord): void {
     const { child } = record.body;
-    const notes = this.imported.has(record.number) ? this.importedChildren : this.children;
     this.history.add(record);
     this.#hasLargeResult ||= isLargeResult(record.body);
-    if (child !== undefined) notes.set(child, [...(notes.get(child) ?? []), record]);
+    if (child !== undefined && !this.imported.has(record.number)) this.children.getOrInsert(child, []).push(record);
   }
 
   /**
@@ -329,41 +277,14 @@ export class Store {
   /** Throws `NonRetryableError` unless the history can take more. The defaults are what any call needs. */
   requireRoom(records = 2, characters = 1000): void {
     if (this.#fits(records, characters)) return;
-    // Unless it is an agent, a job must not fail because of the notes on its open waits.
-    if (!this.isAgent) this.#discardOpenNotes();
-    if (this.#fits(records, characters)) return;
     const cause = `it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`;
     throw fullError(cause, this.#storeAdvice());
   }
 
   /** Returns a sentence on the payload store, if that would have saved room. */
   #storeAdvice(): string {
-    if (!this.#hasLargeResult || (this.isAgent && hasStore(this.#delivery.space))) return '';
-    const agent = this.isAgent ? '' : 'define the queue with `runstate.agent`, and ';
-    return ` To keep results over 64 KiB out of a history, ${agent}set a payload store with ${STORE_SETTING}.`;
-  }
-
-  #discardOpenNotes(): void {
-    const notes = this.history.recordsWith('timeouts').filter(({ body }) => Object.keys(body.timeouts!).length === 0);
-    this.discard(notes);
-    if (notes.length > 0) this.warnOfLostNotes();
-  }
-
-  /** Reports, once for each job, that a replay will not learn how its waits for other jobs have ended. */
-  warnOfLostNotes(): void {
-    const { space, message } = this.#delivery;
-    space.session.warnOnce(
-      `the history of job ${message.taskId} is more than half full, so it no longer keeps the timeouts, failures and ` +
-        'order of the jobs that it waits for. A replay may see other ones. Define its queue with `runstate.agent`, ' +
-        'which always records them, or make each decision that depends on them inside a step.',
-      `half full ${this.id}`,
-    );
-  }
-
-  /** Reports, once for each queue, an outcome that `agent` would prevent. `problem` follows the job's name. */
-  warnOfPlainRule(topic: string, problem: string): void {
-    const { space, message, mailboxId } = this.#delivery;
-    space.session.warnOnce(`job ${message.taskId} ${problem}`, `${topic} ${mailboxId}`);
+    if (!this.#hasLargeResult || hasStore(this.#delivery.space)) return '';
+    return ` To keep results over 64 KiB out of a history, set a payload store with ${STORE_SETTING}.`;
   }
 
   hasRoomFor(body: Body): boolean {
@@ -385,11 +306,6 @@ export class Store {
     return 2 * this.#count > RECORDS_MAX || 2 * this.#bytes > BYTES_MAX;
   }
 
-  /** Whether a replay will not learn how the waits for other jobs end from now on. */
-  get omitsChildNotes(): boolean {
-    return this.isHalfFull && !this.isAgent;
-  }
-
   /** Adds a record now, logs it if it is a failure, and resolves with it once it and its companion are written. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     const { record, written } = this.#append(fields, body, companion);
@@ -408,10 +324,8 @@ export class Store {
     if ('key' in body) {
       const [{ version }, worker] = [this, this.#workerVersion];
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
-      if (this.firstFormat >= 3) body.firstFormat = this.firstFormat;
+      body.firstFormat = this.origin.format;
       if (this.history.build !== undefined) body.build = this.history.build;
-      if (this.isAgent) body.agent = true;
-      if (this.isComplete) this.#format = Math.max(this.#format, this.firstFormat);
     }
     const text = encode(body);
     const number = this.#lastRecord + 1;
@@ -425,7 +339,6 @@ export class Store {
     const record = recordOf(head, body, [first, ...rest]);
     this.#add(record);
     this.hasAppended ||= fields.kind !== 'note';
-    this.#format = Math.max(this.#format, ...Object.keys(body).map((field) => FORMATS_BY_FIELD[field] ?? 1));
     this.#lastRecord += 1 + parts.length;
     this.#count += 1 + parts.length;
     this.#bytes += bytes;
@@ -442,11 +355,11 @@ export class Store {
     const what = `${kind === 'model' ? 'the call of model' : 'step'} '${name}' (record ${ends})`;
     const text = `job ${message.taskId}: ${what} failed: ${shorten(failureText(body), LOGGED_CHARACTERS)}`;
     // Without a status, the abort may be the timeout of a provider's client, which gives no reason.
-    if (this.isAgent && body.status !== undefined && isAbortedOnPurpose(body)) return space.session.info(text, true);
+    if (body.status !== undefined && isAbortedOnPurpose(body)) return space.session.info(text, true);
     // A Stop button ends the run, which a step can notice before its job has lost its lease.
     const error = kind === 'outcome' ? (body.error as Description) : undefined;
     const isStopped = typeof error === 'object' && error.classes.includes('runstate.StoppedError');
-    if (this.isAgent && isStopped) return space.session.info(text, true);
+    if (isStopped) return space.session.info(text, true);
     // A header's name cannot prove that its value is no data.
     const isRedacted = kind === 'outcome' && JSON.stringify(body).includes(REDACTED);
     const remark = ` (the handler gets ${REDACTED} in place of a credential from a model request's headers or URL)`;
@@ -456,8 +369,8 @@ export class Store {
   /** Removes records. `flushed` includes the write. */
   discard(records: readonly HistoryRecord[]): void {
     this.history.discard(records);
-    for (const note of records.filter(({ body }) => body.child !== undefined)) {
-      const notes = (this.imported.has(note.number) ? this.importedChildren : this.children).get(note.body.child!)!;
+    for (const note of records.filter(({ number, body }) => 'child' in body && !this.imported.has(number))) {
+      const notes = this.children.get(note.body.child!)!;
       notes.splice(notes.indexOf(note), 1);
     }
     this.#bytes -= records.reduce((sum, { size }) => sum + size, 0);
@@ -471,7 +384,7 @@ export class Store {
   /** Like `discard`, for calls that will run again. The waits for jobs after them may depend on their outcomes. */
   discardTails(records: readonly HistoryRecord[]): void {
     this.discard(records);
-    for (const routine of this.isComplete ? new Set(records.map(({ parent }) => parent)) : []) {
+    for (const routine of new Set(records.map(({ parent }) => parent))) {
       const first = Math.min(...records.filter(({ parent }) => parent === routine).map(placeOf));
       const later = this.history.validIn(routine).filter((record) => placeOf(record) > first);
       const voids = later.filter(({ body }) => body.ordered === true).map(({ number }) => number);
@@ -564,7 +477,7 @@ export class Store {
   async #post(changes: Changes, withRetries: WithRetries): Promise<void> {
     const { space, message, lease } = this.#delivery;
     const post = (fields: Changes): Promise<Wire<'StepsAppended'>> => {
-      const body = { token: lease.proof.token, format: this.#format, keepMs: this.keepMs, ...fields };
+      const body = { token: lease.proof.token, format: FORMAT, keepMs: this.keepMs, ...fields };
       return withRetries(() =>
         space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),
       );

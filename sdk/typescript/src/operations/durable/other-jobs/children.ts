@@ -55,11 +55,7 @@ export async function checkAccess(routine: Routine, check: () => Promise<void>):
   }
 }
 
-/** Returns whether a result is in the payload store. An agent reads it before the ending takes its turn. */
-export function needsRead({ execution: { store } }: Routine, { outcome }: Task): boolean {
-  return store.isAgent && store.needsRead(outcome);
-}
-
+/** Reads a result from the payload store, which must precede the turn of its ending. */
 export function loadResult(routine: Routine, { space }: Child, { outcome }: Task): Promise<void> {
   return regions.getStore()!.track(routine.guard(load(routine.execution, space, outcome)));
 }
@@ -70,7 +66,7 @@ export async function taskOf(routine: Routine, child: Child, { body }: HistoryRe
   const task = body.isReference
     ? await regions.getStore()!.track(readAgain(routine, child, id ?? noted.id))
     : structuredClone(noted);
-  if (needsRead(routine, task)) await loadResult(routine, child, task);
+  if (routine.execution.store.needsRead(task.outcome)) await loadResult(routine, child, task);
   return task;
 }
 
@@ -90,17 +86,4 @@ async function readAgain(routine: Routine, child: Child, id: string): Promise<Ta
     "to that job, which has been deleted since. Raise the ttl of that job's queue. To send it again, retry this job " +
     'with --from-step.';
   throw routine.interrupt(new NonRetryableError(message));
-}
-
-/** Lets an ending from before an import answer for the ID that its job has now. */
-export function rename({ execution: { store } }: Routine, oldId: string, id: string, mailboxId: string): void {
-  const notes = store.importedChildren.get(oldId);
-  store.formerIds.set(id, oldId);
-  if (!notes?.length || store.children.has(id)) return;
-  const { task: noted, isReference } = notes.at(-1)!.body;
-  const task = { ...(noted as Task), id, mailboxId };
-  store.children.set(
-    id,
-    notes.map((note) => ({ ...note, body: { task, isReference } })),
-  );
 }

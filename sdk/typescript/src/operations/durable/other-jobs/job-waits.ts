@@ -112,11 +112,6 @@ export function reportOpenWaits({ job, jobWaits, end }: Execution): void {
   );
 }
 
-/** Returns whether the wait's timeout, if it has one, would survive a pause. */
-export function canNoteDeadline({ until, isResumed, routine }: JobWait): boolean {
-  return until === Infinity || isResumed || !routine.execution.store.omitsChildNotes;
-}
-
 function noteDeadline(wait: JobWait): void {
   const { routine, name, until } = wait;
   const { execution } = routine;
@@ -124,9 +119,8 @@ function noteDeadline(wait: JobWait): void {
   if (execution.settings.pauseMs === undefined && !wait.released.signal.aborted) {
     return warnOfLostTimeout(wait, "It starts again at each wake, unless you set the queue's pauseAfter.");
   }
-  if (!canNoteDeadline(wait)) warnOfLostTimeout(wait, 'Its history is half full, so the deadline cannot be recorded.');
-  routine.results.writeBeforePause();
-  if (until === Infinity || !canNoteDeadline(wait)) return;
+  routine.results.write();
+  if (until === Infinity) return;
   // If its `accept` waits for a message, a wake would change nothing.
   if (wait.isOverdue && routine.topics.length > 0) {
     return warnOfLostTimeout(wait, 'It fires only after `accept` has its message. Give that `receive` a timeout.');

@@ -8,7 +8,6 @@ import { now, sleep, startTimer } from '../../../runtime/clock.js';
 import { detach } from '../../../runtime/detached.js';
 import { debug } from '../../../runtime/log.js';
 import { timings } from '../../../runtime/timings.js';
-import { canNoteDeadline } from './job-waits.js';
 import { Phase, TARGETS_MAX } from '../state/attempt-end.js';
 import type { Region } from '../state/regions.js';
 import { Restart } from '../state/restarts.js';
@@ -99,8 +98,7 @@ export class Pauser {
     if (!waits.every(({ isLocal }) => isLocal)) {
       return 'it waits for a job of another space. Let that job send it a message instead';
     }
-    if (waits.every(canNoteDeadline)) return undefined;
-    return 'its history is half full, so the deadline of its wait cannot be recorded. Omit timeout';
+    return undefined;
   }
 
   #pause(): void {
@@ -142,7 +140,7 @@ export class Pauser {
     for (const wait of store.hasMessage(this.handler.pauses) ? this.#blocked : []) {
       const caller = wait.routine.parent;
       if (caller === undefined) continue; // a `receive` cuts it off anyway
-      if (wait.canYield && canNoteDeadline(wait) && !job.holdsResources && store.hasMessage(caller.pauses)) {
+      if (wait.canYield && !job.holdsResources && store.hasMessage(caller.pauses)) {
         wait.routine.pause(OTHER_JOBS, now());
         execution.end.noteRestart(new Restart('it has a message to receive'));
         wait.released.abort();

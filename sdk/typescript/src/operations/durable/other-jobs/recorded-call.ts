@@ -1,4 +1,4 @@
-/** One call of `Job.result` in an agent. It returns in the turn of its record, or else after the replay. */
+/** One call of `Job.result` in a durable job. It returns in the turn of its record, or else after the replay. */
 
 import { setImmediate } from 'node:timers/promises';
 import { isRunstateError, LeaseLostError, NotFoundError, type RunstateError } from '../../../errors.js';
@@ -10,14 +10,19 @@ import { describe, type Description, rebuild } from '../history/exceptions.js';
 import { refuseIfEnded } from '../engine/gate.js';
 import { regions } from '../state/regions.js';
 import type { NotedCall, Routine } from '../state/routines.js';
-import type { HistoryRecord } from '../history/rules.js';
+import { type HistoryRecord, timeoutsOf } from '../history/rules.js';
 import { stopAtLastResult, stopChecking, takeTurn, TIMEOUT_MARGIN_MS, waitForTurn } from '../engine/turns.js';
-import { checkAccess, type Child, endingFields, loadResult, needsRead, needsReference, taskOf } from './children.js';
+import { checkAccess, type Child, endingFields, loadResult, needsReference, taskOf } from './children.js';
 import { block, isLate, withJobWait } from './job-waits.js';
-import { hasSucceeded, missesOf, type RecordedResults, timeoutsOf } from './recorded-results.js';
+import { hasSucceeded, missesOf, type RecordedResults } from './recorded-results.js';
+
+/** Returns how a job has ended, or `undefined` if it has not within `ms`. */
+export function endingOf(routine: Routine, child: Child, ms: number, signal?: AbortSignal): Promise<Task | undefined> {
+  return routine.during(new RecordedCall(routine, child, ms, signal).run());
+}
 
 /** It counts as running except in its long poll, which would hold up a `receive`. A replay ignores a later abort. */
-export class RecordedCall {
+class RecordedCall {
   readonly #beganAt = now();
   readonly #region = regions.getStore()!;
   readonly #results: RecordedResults;
@@ -36,10 +41,12 @@ export class RecordedCall {
   ) {
     this.#results = routine.results as RecordedResults;
     this.#call = { kind: 'result', name: child.id };
-    this.#name = this.#results.nameOf(child.id);
+    const { origin } = routine.execution.store;
+    this.#name = [child.latestId, child.id].find((id) => origin.jobIds.has(id)) ?? this.#results.nameOf(child.id);
     this.#number = this.#results.count(this.#name);
     // Waits with a timeout are counted apart, or a parallel one without could take the number of a timeout.
     this.#timedNumber = ms < Infinity ? this.#results.count(timeoutsOf(this.#name)) : 0;
+    if (this.#timedNumber > 0 && origin.lacksResults) this.#timedNumber = this.#number;
   }
 
   async run(): Promise<Task | undefined> {
@@ -125,7 +132,7 @@ export class RecordedCall {
     const { routine, signal } = this;
     let found: Task | RunstateError | undefined;
     try {
-      await this.#region.track(waitForTurn(routine, routine.replay.reopenedAt, this.#call, signal));
+      await this.#region.track(waitForTurn(routine, this.#results.liveFrom(this.#name), this.#call, signal));
       refuseIfEnded(routine, this.#call);
       if (routine.execution.check) throw stopChecking(routine, this.#call);
       found = await this.#lookUp();
@@ -183,7 +190,7 @@ export class RecordedCall {
         return isUnfinished(task) || isLate(wait, task) ? undefined : task;
       }),
     );
-    if (task && needsRead(routine, task)) await loadResult(routine, child, task);
+    if (task && routine.execution.store.needsRead(task.outcome)) await loadResult(routine, child, task);
     return task;
   }
 

@@ -1,5 +1,5 @@
 /**
- * What a routine of an agent has seen of other jobs. Each such fact is a note, so a replay infers nothing.
+ * What a routine has seen of other jobs. Each such fact is a note, so a replay infers nothing.
  *
  * An *ending* is a job's result or failure, or the error of the wait for it. A *miss* is a wait that has timed out, or
  * that its caller has aborted.
@@ -11,7 +11,7 @@ import type { Task } from '../../tasks.js';
 import { findUnread } from '../engine/early-errors.js';
 import type { Description } from '../history/exceptions.js';
 import type { Results, Routine } from '../state/routines.js';
-import { type Body, type HistoryRecord, placeOf } from '../history/rules.js';
+import { type Body, type HistoryRecord, placeOf, timeoutsOf } from '../history/rules.js';
 import type { Store } from '../history/store.js';
 
 const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a replay repeats
@@ -34,11 +34,6 @@ interface Misses {
   delayMs: number;
   /** When the last one ended. */
   endedAt: number;
-}
-
-/** Returns the name under which the waits for a job that have a timeout are counted. */
-export function timeoutsOf(job: string): string {
-  return `${job} with a timeout`;
 }
 
 export function hasSucceeded({ body }: HistoryRecord): boolean {
@@ -67,7 +62,9 @@ export class RecordedResults implements Results {
   readonly #misses = new Map<string, Set<HistoryRecord>>();
   readonly #unwritten = new Map<string, Misses>();
   readonly #void = new Map<string, HistoryRecord>();
+  readonly #notBefore = new Map<string, number>();
   readonly #store: Store;
+  #hasGaps: boolean;
 
   constructor(private readonly routine: Routine) {
     this.#store = routine.execution.store;
@@ -76,6 +73,9 @@ export class RecordedResults implements Results {
     for (const note of this.#store.history.notesIn(routine.number, 'awaits')) {
       if (!valid.has(note)) this.#void.set(note.body.awaits as string, note);
     }
+    this.#hasGaps = this.#store.origin.lacksResults && !valid.values().some(({ body }) => 'upcast' in body);
+    for (const { body } of valid)
+      for (const [name, at] of Object.entries(body.notBefore ?? {})) this.#notBefore.set(name, at as number);
   }
 
   #index(note: HistoryRecord): void {
@@ -123,11 +123,17 @@ export class RecordedResults implements Results {
   findEnding(name: string, call: number): HistoryRecord | undefined {
     return [...(this.#endings.get(name) ?? [])].find((note) => {
       const { body, number } = note;
+      if ('answersUntil' in body) return this.routine.replay.findDue(body.answersUntil as number) !== undefined;
       if (body.call === call || ((body.call as number) > call && 'task' in body)) return true;
       // After an import, an ID that a new step has returned can be that of another job in the history.
       const isDoubtful = this.#store.imported.has(number) && name === body.child;
       return hasSucceeded(note) && !(isDoubtful && this.routine.replay.awaited === undefined);
     });
+  }
+
+  liveFrom(name: string): HistoryRecord | undefined {
+    const { replay } = this.routine;
+    return this.#hasGaps ? replay.dueAfter(this.#notBefore.get(name) ?? 0) : replay.reopenedAt;
   }
 
   /** Returns whether a step or a wait has followed an ending, so that a replay must get it again. */
@@ -166,15 +172,15 @@ export class RecordedResults implements Results {
   }
 
   write(): void {
+    if (this.#hasGaps && this.#calls.size > 0 && !this.routine.replay.awaited) {
+      this.#hasGaps = false;
+      this.#store.appendNote(this.routine.number, { upcast: true });
+    }
     if (this.#unwritten.size === 0) return;
     const entries = [...this.#unwritten].map(([name, { first, last, seconds }]) => [name, [first, last, seconds]]);
     const hasTimeout = [...this.#unwritten.values()].some(({ seconds }) => seconds === null);
     this.#append({ misses: Object.fromEntries(entries), ...(!hasTimeout && { ordered: false }) });
     this.#unwritten.clear();
-  }
-
-  writeBeforePause(): void {
-    this.write();
   }
 
   /** Records an ending, and answers all pending waits for its job with it. */
@@ -243,7 +249,7 @@ export class RecordedResults implements Results {
   }
 
   /** Lets the next pass wait again for the failures that the routine has thrown, and after its last timeouts. */
-  afterError(error: unknown, isRefusal: boolean): undefined {
+  afterError(error: unknown, isRefusal: boolean): void {
     const store = this.#store;
     const { number } = this.routine;
     const thrown = failedJobIds(error).flatMap((id) => [...(this.#failures.get(id) ?? [])]);
@@ -253,8 +259,10 @@ export class RecordedResults implements Results {
       store.appendNote(number, { voids, reopens: true, turn: first.body.turn ?? first.number });
     }
     if (isRefusal) return;
+    const isPoll = store.origin.mayPoll && error instanceof RetryLater && !findUnread(this.routine);
+    if (isPoll) store.discard(store.history.notesIn(number, 'upcast'));
     const lastReceipt = store.history.recordsIn(number).findLast(({ receives }) => receives)?.number ?? 0;
-    const actedAt = Math.max(store.history.lastStart(number), lastReceipt);
+    const actedAt = Math.max(isPoll ? 0 : store.history.lastStart(number), lastReceipt);
     store.discardTails(store.history.notesIn(number, 'misses').filter((note) => placeOf(note) > actedAt));
     // An early error restarts the job in the same attempt, and a timeout must count through that.
     if (error instanceof RetryLater || !findUnread(this.routine))

@@ -8,7 +8,6 @@ import type { Store } from '../history/store.js';
 /** Before each consecutive restart that has added nothing to the history. A correct job needs only the first few. */
 const DELAYS_MS = [0, 0, 0, 1000, 2000, 4000];
 export const LEFT_BEHIND = 'a pause had left one of its branches behind';
-export const UNFIT_RESULT = 'a late result did not fit its history';
 
 /** Ends an attempt so that its job starts again. */
 export class Restart extends RetryLater {

@@ -73,8 +73,6 @@ export interface ExecutionSettings {
   repeatableTools: readonly RegExp[];
   /** After how long a job that only waits for other jobs pauses. */
   pauseMs: number | undefined;
-  /** Whether new jobs follow the rules of `agent`. */
-  isAgent: boolean;
   /** What its jobs stream. */
   stream: Choice | undefined;
   /** Whether the queue is the failure hook of another. */
@@ -135,34 +133,14 @@ export interface NotedCall extends Made {
 /** How the function of a routine has ended by itself. A step has "failed" once no further try follows its error. */
 export type Ending = 'returned' | 'threw' | 'failed';
 
-/**
- * What one pass through a routine knows of other jobs. `other-jobs` has a class for each kind of history.
- *
- * A method that appends a note throws if the history is full.
- */
+/** What one pass through a routine knows of other jobs. A method that appends a note throws if the history is full. */
 export interface Results {
-  /** The notes whose turns this pass ignores. */
-  skipped?: Iterable<HistoryRecord>;
-  /** Whether it has got an answer that the history may not fit. */
-  readonly isOnTrial?: boolean;
   /** Notes the job that a step has sent. */
-  noteSent?(jobId: string, outcome: HistoryRecord): void;
-  /** Call this before a step or a wait runs. */
-  prepareStart?(): void;
-  /** Call this before a record that depends on what the routine has seen. */
-  noteProgress?(): void;
-  /** Call this before each record of the routine. */
+  noteSent(jobId: string, outcome: HistoryRecord): void;
+  /** Call this before each record of the routine, and if the job pauses while the routine waits for a job. */
   write(): void;
-  /** Call this if the job pauses while the routine waits for a job. */
-  writeBeforePause(): void;
-  /** Returns for how long a call may wait for the awaited record. */
-  limitStall?(ms: number, isLive: boolean): number;
-  /** Lets a stuck replay continue without the awaited record, and returns whether it can. */
-  giveWay?(): boolean;
-  /** Ends a trial whose replay is stuck, and returns whether there was one. */
-  restore?(): boolean;
-  /** Call this once the routine has thrown. Returns what must replace its error, if anything. */
-  afterError(error: unknown, isRefusal: boolean): Error | undefined;
+  /** Call this once the routine has thrown. */
+  afterError(error: unknown, isRefusal: boolean): void;
 }
 
 /** The durable part of an `Attempt`, which all its routines share. */
@@ -291,15 +269,14 @@ export class Routine {
   /** @param key The idempotency key of a step. */
   constructor(
     readonly execution: Execution,
-    openResults: (routine: Routine) => Results,
+    RoutineResults: new (routine: Routine) => Results,
     readonly number = HANDLER,
     readonly name = '',
     readonly key = '',
     readonly parent?: Routine,
   ) {
-    this.results = openResults(this);
+    this.results = new RoutineResults(this);
     this.replay = new Replay(execution.store.history, number);
-    for (const note of this.results.skipped ?? []) this.replay.noteReturned(note);
     this.tools = new ToolWatch(execution.settings.repeatableTools);
     this.embeddings = new Embeddings(execution.store, number);
     execution.replays.set(number, this.replay);
@@ -357,7 +334,6 @@ export class Routine {
   /** Call this before a step or a wait runs in the routine. A replay must repeat all that has come before. */
   prepareStart(): void {
     this.embeddings.write();
-    this.results.prepareStart?.();
     this.#warnings.forEach((warn) => warn());
   }
 
@@ -391,11 +367,6 @@ export class Routine {
     this.replay.dueNotes().forEach((note) => this.noteReturned(note));
   }
 
-  /** Returns whether a call is waiting for the turn of a record. */
-  isWaitingFor(record: HistoryRecord): boolean {
-    return this.#waiting.has(record);
-  }
-
   /** Sleeps until a record is next or the attempt is closed, but no longer than `ms`. */
   sleepUntilTurn(record: HistoryRecord | undefined, ms: number): Promise<void> {
     const turn = this.#waiting.get(record) ?? new LinkedController();
@@ -412,8 +383,6 @@ export class Routine {
   /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
-      // A step's error is no progress, because the step may poll for what its caller has gone without.
-      if (fields.kind !== 'note' && !(fields.kind === 'outcome' && fields.failed)) this.results.noteProgress?.();
       this.results.write();
       return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {

@@ -10,8 +10,7 @@ const PREFIX_CHARACTERS = 22; // which leaves seven digits for the number
 export function keyFields(routine: Routine, callKey: string): Body {
   // After a restore from a backup, another call can get the start's number, and must not get its idempotency key.
   const suffix = `-${hashArguments([routine.key, callKey]).slice(0, 8)}`;
-  // A worker of SDK 0.3.0 may resume a history that began in format 2, and knows only long keys.
-  return routine.execution.store.firstFormat === 2 ? { suffix } : { suffix, shortKey: true };
+  return { suffix, shortKey: true };
 }
 
 /** Returns a step's idempotency key. The manual promises at most 39 characters for a short one. */
