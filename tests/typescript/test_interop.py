@@ -26,9 +26,8 @@ both_orders = pytest.mark.parametrize("first", ["python", "node"])
 
 
 @pytest.fixture
-def server(request):
-    """An in-memory server. An indirect parameter sets its feature level."""
-    with runstate.testing.server(feature_level=getattr(request, "param", None)) as made:
+def server():
+    with runstate.testing.server() as made:
         yield made
 
 
@@ -113,7 +112,6 @@ def test_failures_in_both_languages_count_towards_the_same_attempts(rs, node):
     assert in_node(args=["globex"]).outcome() == {**failed, "message": "LookupError: société inconnue"}
 
 
-@pytest.mark.parametrize("server", [1, None], indirect=True, ids=["level 1", "current level"])
 @pytest.mark.slow
 def test_attempts_that_never_started_count_in_neither_language(rs, node):
     rs.setup(budgets={"llm": {"limit": 1}})
@@ -146,10 +144,9 @@ def test_attempts_that_never_started_count_in_neither_language(rs, node):
 # ---------------------------------------------------------------------- queues
 
 
-@pytest.mark.parametrize(("server", "spent"), [(1, "0.02"), (2, "0.0008")], indirect=["server"])  # level 1 rounds up
 @both_orders
 @pytest.mark.slow
-def test_both_languages_declare_and_serve_a_queue_with_requirements(server, rs, node, first, spent):
+def test_both_languages_declare_and_serve_a_queue_with_requirements(server, rs, node, first):
     server.advance(3600 - time.time() % 3600)  # so that both jobs fall in one window of the limit
     resources = {
         "limits": {"search": {"max": 60, "per": "hour"}},

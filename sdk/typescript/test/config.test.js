@@ -162,22 +162,32 @@ describe('the env file', () => {
     return [transport.apiKey, spaceId, transport.endpoints.join(), run];
   };
 
-  it('supplies the key, space and endpoints, also as Windows writes it', () => {
-    for (const encoding of ['utf8', 'utf16le']) {
-      writeFileSync('.runstate/env', `\ufeff${LINES.join('\r\n')}`, encoding);
-      assert.deepEqual(access({}), ['rsk_local', 'local', 'http://n1:1,http://n2:2', 'default']);
-    }
+  it('supplies the key, space and endpoints, also with a byte order mark and CRLF', () => {
+    writeFileSync('.runstate/env', `\ufeff${LINES.join('\r\n')}`);
+    assert.deepEqual(access({}), ['rsk_local', 'local', 'http://n1:1,http://n2:2', 'default']);
     assert.deepEqual(access({ baseUrl: 'http://n2:2' }), ['rsk_local', 'local', 'http://n2:2', 'default']);
     assert.deepEqual(process.env, {});
   });
 
-  it('is read as big-endian UTF-16, and rejected as UTF-16 without a byte order mark', () => {
-    writeFileSync('.runstate/env', Buffer.from(`\ufeff${LINES.join('\n')}`, 'utf16le').swap16());
-    assert.equal(access({})[0], 'rsk_local');
-    writeFileSync('.runstate/env', LINES.join('\n'), 'utf16le');
-    assert.throws(() => access({}), /UTF-16 without a byte order mark. Save it as UTF-8/);
+  it('may have comments, blank lines, spaces around = and empty values', () => {
+    const lines = [
+      '# local',
+      '',
+      'RUNSTATE_API_KEY = rsk_local',
+      "RUNSTATE_SPACE_ID='local' # ours",
+      'RUNSTATE_CA_FILE=',
+    ];
+    writeFileSync('.runstate/env', lines.join('\n'));
+    assert.deepEqual(access({}), ['rsk_local', 'local', 'http://127.0.0.1:7070', 'default']);
+  });
+
+  it('is rejected with its name, the cause and the remedy if it is not UTF-8', () => {
+    const message = 'failed to read .runstate/env: it is not UTF-8 text. Save it as UTF-8.';
+    writeFileSync('.runstate/env', ['# caf\xe9', ...LINES].join('\n'), 'latin1');
+    assert.throws(() => access({}), { name: 'ConfigError', message });
+    writeFileSync('.runstate/env', `\ufeff${LINES.join('\n')}`, 'utf16le');
+    assert.throws(() => access({}), { name: 'ConfigError', message });
     assert.throws(() => access({ ...REQUIRED, caFile: '.runstate/env' }), /UTF-16, but must be UTF-8/);
-    writeFileSync('.runstate/env', LINES.join('\n'));
   });
 
   it('is not used by a configured client, or mixed with the settings of another cluster', () => {

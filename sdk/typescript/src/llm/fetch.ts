@@ -367,7 +367,7 @@ class Exchange {
 }
 
 /** Returns the demand of a request to a whole URL. */
-function demandOf(api: Api, url: URL, body: Json, content: string, headers: Headers): Demand {
+export function demandOf(api: Api, url: URL, body: Json, content: string, headers: Headers): Demand {
   const demand = measure(api, `${url.protocol}//${url.hostname}${unescape(url.pathname)}`, body, content, headers);
   return { ...demand, server: url.host, credential: credentialOf(headers, url) };
 }

@@ -3,51 +3,47 @@ import { describe, it } from 'node:test';
 import { eventually } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
 
-async function startBudget(t, featureLevel) {
-  const started = await startClient(t, { featureLevel });
+async function startBudget(t) {
+  const started = await startClient(t);
   await started.rs.budgets.ensure('llm', { limit: '5.00' });
   return { ...started, budget: started.run.budget('llm') };
 }
 
-for (const featureLevel of ['highest', 1]) {
-  describe(`budget handles at feature level ${featureLevel}`, { concurrency: true }, () => {
-    it('settle in parts, once for each usage key, and void the rest', async (t) => {
-      const { budget, balance } = await startBudget(t, featureLevel);
-      const reservation = await budget.reserve({ amount: 4 });
-      assert.deepEqual(
-        [reservation.state, Number(reservation.reserved), reservation.reservedMinor],
-        ['ACTIVE', 4, '400'],
-      );
-      await assert.rejects(budget.reserve({ amount: '1.01' }), { name: 'BudgetExceededError' });
-      for (let n = 0; n < 2; n++) {
-        assert.equal(Number((await reservation.settle({ amount: 3.1, usageKey: 'call-1' })).charged), 3.1);
-      }
-      assert.deepEqual([Number(reservation.reserved), await balance()], [0.9, { spent: 3.1, reserved: 0.9 }]);
-      assert.equal(Number((await reservation.void({ usageKey: 'done' })).released), 0.9);
-      assert.deepEqual([reservation.state, reservation.reservedMinor], ['VOIDED', '0']);
-      await assert.rejects(reservation.settle({ amount: 0.1, usageKey: 'call-2' }), { name: 'ConflictError' });
-      assert.deepEqual(await balance(), { spent: 3.1, reserved: 0 });
-    });
-
-    it('charge more than is reserved only with allowOverrun, and only up to the limit', async (t) => {
-      const reservation = await (await startBudget(t, featureLevel)).budget.reserve({ amount: 1 });
-      await assert.rejects(reservation.settle({ amount: 6, usageKey: 'call-1' }), { name: 'ConflictError' });
-      const { charged, uncharged } = await reservation.settle({ amount: 6, usageKey: 'call-1', allowOverrun: true });
-      assert.deepEqual([charged, uncharged].map(Number), [5, 1]);
-    });
-
-    it('find a reservation by its ID', async (t) => {
-      const { budget, balance } = await startBudget(t, featureLevel);
-      const found = await budget.reservation((await budget.reserve({ amount: 0.4 })).id);
-      assert.equal(Number(found.reserved), 0.4);
-      await found.settle({ amount: 0.4, usageKey: 'call-1' });
-      assert.deepEqual([found.state, await balance()], ['SETTLED', { spent: 0.4, reserved: 0 }]);
-      await assert.rejects(budget.reservation('unknown'), { name: 'NotFoundError' });
-    });
-  });
-}
-
 describe('budget handles', { concurrency: true }, () => {
+  it('settle in parts, once for each usage key, and void the rest', async (t) => {
+    const { budget, balance } = await startBudget(t);
+    const reservation = await budget.reserve({ amount: 4 });
+    assert.deepEqual(
+      [reservation.state, Number(reservation.reserved), reservation.reservedMinor],
+      ['ACTIVE', 4, '400'],
+    );
+    await assert.rejects(budget.reserve({ amount: '1.01' }), { name: 'BudgetExceededError' });
+    for (let n = 0; n < 2; n++) {
+      assert.equal(Number((await reservation.settle({ amount: 3.1, usageKey: 'call-1' })).charged), 3.1);
+    }
+    assert.deepEqual([Number(reservation.reserved), await balance()], [0.9, { spent: 3.1, reserved: 0.9 }]);
+    assert.equal(Number((await reservation.void({ usageKey: 'done' })).released), 0.9);
+    assert.deepEqual([reservation.state, reservation.reservedMinor], ['VOIDED', '0']);
+    await assert.rejects(reservation.settle({ amount: 0.1, usageKey: 'call-2' }), { name: 'ConflictError' });
+    assert.deepEqual(await balance(), { spent: 3.1, reserved: 0 });
+  });
+
+  it('charge more than is reserved only with allowOverrun, and only up to the limit', async (t) => {
+    const reservation = await (await startBudget(t)).budget.reserve({ amount: 1 });
+    await assert.rejects(reservation.settle({ amount: 6, usageKey: 'call-1' }), { name: 'ConflictError' });
+    const { charged, uncharged } = await reservation.settle({ amount: 6, usageKey: 'call-1', allowOverrun: true });
+    assert.deepEqual([charged, uncharged].map(Number), [5, 1]);
+  });
+
+  it('find a reservation by its ID', async (t) => {
+    const { budget, balance } = await startBudget(t);
+    const found = await budget.reservation((await budget.reserve({ amount: 0.4 })).id);
+    assert.equal(Number(found.reserved), 0.4);
+    await found.settle({ amount: 0.4, usageKey: 'call-1' });
+    assert.deepEqual([found.state, await balance()], ['SETTLED', { spent: 0.4, reserved: 0 }]);
+    await assert.rejects(budget.reservation('unknown'), { name: 'NotFoundError' });
+  });
+
   it('charge a final settlement exactly and in full, even after settleBy', async (t) => {
     const { budget, server, balance } = await startBudget(t);
     const { createdAt } = await budget.status();
@@ -57,17 +53,6 @@ describe('budget handles', { concurrency: true }, () => {
     await eventually(async () => (await balance()).reserved === 0);
     await reservation.settle({ amount: '5.000000000001', usageKey: 'call-1', final: true });
     assert.equal((await budget.status()).spent, '5.000000000001');
-  });
-
-  it('round up with a warning, and reject a final settlement, at feature level 1', async (t) => {
-    const { budget, server } = await startBudget(t, 1);
-    const reservation = await budget.reserve({ amount: 0.0004 });
-    assert.equal(reservation.reserved, '0.01');
-    assert.match(server.warnings.join(), /rounded up/);
-    await assert.rejects(
-      reservation.settle({ amount: 0.01, usageKey: 'call-1', final: true }),
-      /ConfigError: .*feature level 2/,
-    );
   });
 
   it('keep a limit above 2^53 minor units exact, and reject other settings for it', async (t) => {

@@ -30,8 +30,8 @@ function streaming(bytes, end, type = 'text/event-stream') {
 }
 
 /** Starts a meter. `send` makes a request, which gets `response`, and `settled` lists the settlements. */
-async function start(t, { featureLevel, ...options } = {}) {
-  const started = await startClient(t, { featureLevel });
+async function start(t, options) {
+  const started = await startClient(t);
   const { proxy, client } = await started.proxied();
   const responses = [];
   const meter = new Meter('llm', {
@@ -181,9 +181,9 @@ describe('a background response', () => {
     return { ...started, exchange, create: () => exchange('POST', '/v1/responses', QUEUED, REQUEST) };
   }
 
-  for (const [featureLevel, seconds] of [2, 3, 4].flatMap((level) => [0, 600, 7200].map((each) => [level, each]))) {
-    it(`is corrected once by a retrieval after ${seconds} s, at feature level ${featureLevel}`, async (t) => {
-      const { create, exchange, server, held, balance } = await startBackground(t, { featureLevel, concurrency: 1 });
+  for (const seconds of [0, 600, 7200]) {
+    it(`is corrected once by a retrieval after ${seconds} s`, async (t) => {
+      const { create, exchange, server, held, balance } = await startBackground(t, { concurrency: 1 });
       await create();
       assert.equal((await held()).slots, 0);
       if (seconds > 0) for (const each of [60, seconds]) await server.advance(each);

@@ -20,8 +20,8 @@ const TEXT = event({ choices: [{ delta: { content: 'Hello' } }] });
 const END = `${event({ choices: [{ finish_reason: 'stop' }] })}${event({ choices: [], usage: USAGE })}data: [DONE]\n\n`;
 
 /** Starts a meter whose provider responds with `provider.respond`. `settled` lists what it reported to the cluster. */
-async function start(t, { name = 'llm', featureLevel, ...options } = {}) {
-  const started = await startClient(t, { featureLevel });
+async function start(t, { name = 'llm', ...options } = {}) {
+  const started = await startClient(t);
   const { proxy, client } = await started.proxied();
   const provider = { calls: 0, respond: () => Response.json({ usage: USAGE }) };
   const fetch = async (...args) => (provider.calls++, provider.respond(...args));
@@ -104,15 +104,6 @@ describe('meter.fetch', { concurrency: true }, () => {
     assert.equal((await post()).status, 500);
     assert.deepEqual(await balance('a'), { spent: 0, reserved: 0 });
     assert.deepEqual(acquired().quotas, [{ name: 'llm:cooldown', units: 1, key: 'a' }]);
-  });
-
-  it('uses the cooldown quota of an earlier release, and sends nothing that feature level 2 lacks', async (t) => {
-    const { rs, post, acquired, settled } = await start(t, { name: 'a', tpm: undefined, featureLevel: 2 });
-    await rs.setup({ limits: { 'a:cooldown': { max: 1_000_000, per: 'second', mode: 'TOKEN_BUCKET' } } });
-    await (await post({ model: 'gpt-4o', max_tokens: 50 })).text();
-    assert.deepEqual([acquired().quotas, settled().priceList], [[{ name: 'a:cooldown', units: 1 }], undefined]);
-    const wide = new Meter('b', { budgets: { x: 1, y: 1, z: 1 }, prices, runstate: rs });
-    await assert.rejects(wide.call('small', assert.fail, { inputTokens: 1 }), /2 budgets needs feature level 3/);
   });
 
   it("charges each request's and customer's total in one hold, or none", async (t) => {
@@ -381,12 +372,6 @@ describe('meter.call', { concurrency: true }, () => {
     await running;
     await holds();
     await assert.rejects(rs.take('llm:tpm', { timeout: 0 }), { name: 'TimeoutError' });
-  });
-
-  it('needs feature level 2', async (t) => {
-    const { rs } = await startClient(t, { featureLevel: 1 });
-    const call = new Meter('llm', { rpm: 5, runstate: rs }).call('small', assert.fail, size);
-    await assert.rejects(call, /ConfigError: meter 'llm' needs feature level 2/);
   });
 });
 

@@ -1,4 +1,4 @@
-// Which calls a provider's 429 holds back. These tests replace the global `fetch`, one at a time.
+// Which calls a provider's 429 holds back.
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
@@ -18,24 +18,16 @@ const FIRST = {
 const QUOTAS = { rpm: 100, tpm: 90_000, inputTpm: 90_000, outputTpm: 90_000 };
 const OPTIONS = { ...QUOTAS, models: { limited: { rpm: 50 }, full: QUOTAS } };
 
-/** Makes a call with a new instrumented meter, and returns whether a pause has held it back. */
+/** Makes a call with a new meter, and returns whether a pause has held it back. */
 async function waits(options, { server, prefix, query, model, headers }, retryAfter) {
   const head = retryAfter ? { status: 429, headers: { 'retry-after': retryAfter } } : { status: 500 };
-  const meter = new Meter('llm', { ...options, timeout: 0 });
+  const meter = new Meter('llm', { ...options, timeout: 0, fetch: async () => new Response('', head) });
   const init = { method: 'POST', headers, body: JSON.stringify({ model }) };
-  const original = fetch;
-  globalThis.fetch = async () => new Response('', head);
-  meter.instrument(`http://${server}`);
-  try {
-    const response = await fetch(`http://${server}${prefix}/v1/chat/completions${query}`, init);
-    return /is in a cooldown/.test(refusalOf(response)?.message);
-  } finally {
-    meter.uninstrument();
-    globalThis.fetch = original;
-  }
+  const response = await meter.fetch(`http://${server}${prefix}/v1/chat/completions${query}`, init);
+  return /is in a cooldown/.test(refusalOf(response)?.message);
 }
 
-describe('a 429', () => {
+describe('a 429', { concurrency: true }, () => {
   for (const { name, seconds, first, second, waits: expected } of cases('llm_charges', 'pauses')) {
     it(`pauses only the calls that share its limit: ${name}`, async (t) => {
       const options = { ...OPTIONS, runstate: (await startClient(t)).rs };
@@ -44,15 +36,12 @@ describe('a 429', () => {
     });
   }
 
-  it('pauses the quotas of a meter that is not instrumented', async (t) => {
-    const { rs } = await startClient(t);
-    const reject = async () => new Response('', { status: 429, headers: { 'retry-after': '600' } });
-    const meter = new Meter('llm', { rpm: 100, timeout: 0, fetch: reject, runstate: rs });
-    meter.instrument('http://a.test');
-    meter.uninstrument();
-    await meter.fetch('http://a.test/v1/chat/completions', { method: 'POST', body: '{"model":"large"}' });
-    const call = meter.call('other', () => {}, { inputTokens: 1 });
-    await assert.rejects(call, /'llm:rpm' is in a cooldown/);
+  it('does not hold back meter.call, whose own rejection pauses the quotas', async (t) => {
+    const options = { rpm: 100, runstate: (await startClient(t)).rs };
+    await waits(options, FIRST, 600);
+    const meter = new Meter('llm', { ...options, timeout: 0 });
+    await meter.call('large', (call) => call.reportRejection({ retryAfter: 600 }), { inputTokens: 1 });
+    assert.equal(await waits(options, { ...FIRST, server: 'b.test' }), true);
   });
 
   it('pauses the keys of the fixture', () => {

@@ -1,7 +1,7 @@
 // The Node worker of the chaos suite. It runs the queue, gather, stacks, durable and late message workloads of
 // chaos/workloads/ until SIGTERM, and writes its history in the format of chaos/history.py.
 //
-// Usage: node chaos-worker.js NAME HISTORY_FILE FEATURE_LEVEL. The SDK's environment variables identify the cluster.
+// Usage: node chaos-worker.js NAME HISTORY_FILE. The SDK's environment variables identify the cluster.
 
 import { openSync, writeSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -34,7 +34,7 @@ const FROZEN_MS = 2000;
 const OPEN_MS = 2000;
 const DURABLE = { durable: true, lease: '5s', attempts: 100, concurrency: 3, backoff: { initial: 0.05, max: 0.5 } };
 
-const [name, historyPath, featureLevel] = process.argv.slice(2);
+const [name, historyPath] = process.argv.slice(2);
 const history = openSync(historyPath, 'a');
 const rs = new Runstate({ run: 'chaos', worker: name, timeout: '40s' });
 let lastNumber = 0;
@@ -282,7 +282,6 @@ async function rounds(kind, lane, work) {
 // Serving outlasts the rounds, whose last jobs may have no other worker left. The process must then exit by itself.
 process.on('SIGTERM', () => (stopping = true));
 const roundsEnded = new AbortController();
-const durable = Number(featureLevel) >= 4 ? durableRounds() : [];
 await Promise.all([
   rs.serve({ signal: roundsEnded.signal, handleSignals: false }),
   Promise.all([
@@ -290,6 +289,6 @@ await Promise.all([
     rounds('queue in Node', 1, runJob),
     rounds('gather in Node', 0, gatherPages),
     rounds('stacks in Node', 0, callStack),
-    ...durable,
+    ...durableRounds(),
   ]).then(() => roundsEnded.abort()),
 ]);

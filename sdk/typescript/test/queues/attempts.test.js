@@ -187,29 +187,27 @@ describe('finish in a handler', { concurrency: true }, () => {
   const FINISH = 'POST /scopes/*/complete';
   const outcomes = (proxy) => operations(proxy).filter((route) => /(complete|nack|postpone)$/.test(route));
 
-  for (const featureLevel of ['highest', 3]) {
-    for (const own of ['its request', "the worker's run"]) {
-      it(`keeps the lease and the result for ${own}, at feature level ${featureLevel}`, async (t) => {
-        useTimings(FREQUENT_CHECKS);
-        const { server, rs, serve, proxied } = await start(t, { featureLevel });
-        const [{ proxy, client }, work] = [await proxied(), gated()];
-        client.queue('research', () => client.finish().then(work));
-        serve({ shutdownTimeout: HANG_SECONDS }, client);
-        const run = own === 'its request' ? rs.child('request') : rs;
-        const send = () => rs.queue('research').send('tides');
-        const job = await (run === rs ? send() : use(run, send));
-        assert.equal((await work.started).signal.reason.name, 'StoppedError');
-        await eventually(() => operations(proxy).includes('POST /messages/*/renew'));
-        assert.equal((await run.status()).run.state, 'running');
-        work.resolve('report');
-        assert.equal(await job.result(), 'report');
-        await eventually(async () => outcomes(proxy).length === 2 && (await run.status()).run.state === 'finished');
-        assert.deepEqual(outcomes(proxy), ['POST /messages/*/complete', FINISH]);
-        const { finishScopeId } = JSON.parse(proxy.requests.find(({ body }) => body.includes('report')).body);
-        assert.equal(finishScopeId, featureLevel === 3 ? undefined : await run.runId());
-        assert.deepEqual(server.warnings, []);
-      });
-    }
+  for (const own of ['its request', "the worker's run"]) {
+    it(`keeps the lease and the result for ${own}`, async (t) => {
+      useTimings(FREQUENT_CHECKS);
+      const { server, rs, serve, proxied } = await start(t);
+      const [{ proxy, client }, work] = [await proxied(), gated()];
+      client.queue('research', () => client.finish().then(work));
+      serve({ shutdownTimeout: HANG_SECONDS }, client);
+      const run = own === 'its request' ? rs.child('request') : rs;
+      const send = () => rs.queue('research').send('tides');
+      const job = await (run === rs ? send() : use(run, send));
+      assert.equal((await work.started).signal.reason.name, 'StoppedError');
+      await eventually(() => operations(proxy).includes('POST /messages/*/renew'));
+      assert.equal((await run.status()).run.state, 'running');
+      work.resolve('report');
+      assert.equal(await job.result(), 'report');
+      await eventually(async () => outcomes(proxy).length === 2 && (await run.status()).run.state === 'finished');
+      assert.deepEqual(outcomes(proxy), ['POST /messages/*/complete', FINISH]);
+      const { finishScopeId } = JSON.parse(proxy.requests.find(({ body }) => body.includes('report')).body);
+      assert.equal(finishScopeId, await run.runId());
+      assert.deepEqual(server.warnings, []);
+    });
   }
 
   for (const [outcome, error] of Object.entries({ nack: new Error('busy'), postpone: new RetryLater('1h') })) {

@@ -13,8 +13,8 @@ const COMPLETE_MANY = 'POST /messages/complete-many';
 const COMPLETE = 'POST /messages/*/complete';
 
 /** Sends jobs that have one attempt. The `client` of the result goes through a proxy, and `work` serves with it. */
-async function startWithJobs(t, inputs, { featureLevel, ...clientOptions } = {}) {
-  const started = await start(t, { featureLevel });
+async function startWithJobs(t, inputs, clientOptions) {
+  const started = await start(t);
   const { proxy, client } = await started.proxied(clientOptions);
   const queue = started.rs.queue('echo', { attempts: 1 });
   const jobs = [];
@@ -112,17 +112,6 @@ describe('a worker with many slots', { concurrency: true }, () => {
     const { body } = await eventually(() => proxy.requests.find(({ path }) => path.endsWith('/acknowledge')));
     const first = proxy.requests.find(({ path }) => path.endsWith('/admit-many'));
     assert.ok(JSON.parse(body).keys.includes(first.headers['idempotency-key']));
-  });
-
-  it('uses only single operations at feature level 1', async (t) => {
-    const { client, work, proxy, server } = await startWithJobs(t, [], { featureLevel: 1 });
-    work((input) => input);
-    assert.deepEqual(await client.queue('echo').gather(range(40), { progress() {} }), range(40));
-    assert.deepEqual(
-      proxy.requests.filter(({ path, body }) => /-many|includeTasks/.test(path + body)),
-      [],
-    );
-    assert.deepEqual(server.warnings, []);
   });
 });
 

@@ -14,8 +14,8 @@ const READS = ['POST /messages/cancellations', 'GET /scopes/*'];
 const isPoll = ({ path }) => path.endsWith('/work/watch');
 
 /** Serves a queue whose jobs wait for their signals. Numbered jobs are short. */
-async function startWorker(t, serverOptions) {
-  const { rs, proxied, serve } = await start(t, serverOptions);
+async function startWorker(t) {
+  const { rs, proxied, serve } = await start(t);
   const { proxy, client } = await proxied();
   const reasons = {};
   const handler = async (topic) => {
@@ -68,20 +68,15 @@ describe('the poll for cancellations', { concurrency: true }, () => {
     assert.match(await reasonOf('long'), /the user left/);
   });
 
-  for (const [why, featureLevel, sent] of [
-    ['the cluster is older', 5, 0],
-    ['a node refuses it', 6, 1],
-  ]) {
-    it(`gives way to periodic reads if ${why}`, async (t) => {
-      useTimings(FREQUENT);
-      const { proxy, think, polls, reads, reasonOf } = await startWorker(t, { featureLevel });
-      const full = json(429, { error: { code: 'SERVICE_RATE_LIMITED', message: 'full' } }, { connection: 'close' });
-      proxy.fault = (request) => (isPoll(request) ? full : undefined);
-      const job = await think.send('long');
-      await eventually(() => reads().filter((route) => route === 'GET /scopes/*').length >= 5);
-      await job.cancel('the user left');
-      assert.match(await reasonOf('long'), /the user left/);
-      assert.equal(polls().length, sent);
-    });
-  }
+  it('gives way to periodic reads if a node refuses it', async (t) => {
+    useTimings(FREQUENT);
+    const { proxy, think, polls, reads, reasonOf } = await startWorker(t);
+    const full = json(429, { error: { code: 'SERVICE_RATE_LIMITED', message: 'full' } }, { connection: 'close' });
+    proxy.fault = (request) => (isPoll(request) ? full : undefined);
+    const job = await think.send('long');
+    await eventually(() => reads().filter((route) => route === 'GET /scopes/*').length >= 5);
+    await job.cancel('the user left');
+    assert.match(await reasonOf('long'), /the user left/);
+    assert.equal(polls().length, 1);
+  });
 });

@@ -10,6 +10,9 @@ import { DEFAULTS, FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { gated } from '../support/verbs.js';
 import { start } from './helpers.js';
 
+const FAILED = json(500, { error: { code: 'INTERNAL', message: 'failed' } });
+/** Also fails the long poll for cancellations, so that the worker reads them periodically. */
+const withoutLongPoll = (fault) => (request) => (request.path.endsWith('/work/watch') ? FAILED : fault(request));
 const reaches = (job, state) => eventually(() => job.status().then((status) => status.state === state && status));
 const postpone = () => Promise.reject(new RetryLater('3d'));
 const first = async (events) => (await events.next()).value;
@@ -79,9 +82,9 @@ describe('job control', { concurrency: true }, () => {
 
   it('cancel reaches a handler before its renewal, even after a failed read, and the job can be retried', async (t) => {
     useTimings({ cancellationPollMs: DEFAULTS.cancellationPollMs });
-    const { proxied, serve } = await start(t, { featureLevel: 5 }); // which has no long poll for cancellations
+    const { proxied, serve } = await start(t);
     const { proxy, client } = await proxied();
-    proxy.fault = nextRequest('/cancellations', json(500, { error: { code: 'INTERNAL', message: 'failed' } }));
+    proxy.fault = withoutLongPoll(nextRequest('/cancellations', FAILED));
     const handler = gated();
     const report = client.queue('report', handler, { lease: '10m', concurrency: 2 });
     const [job, other] = [await report.send('all'), await report.send('other')];
@@ -140,12 +143,12 @@ describe('job control', { concurrency: true }, () => {
 
   it('an idle worker does not ask for cancellations', async (t) => {
     useTimings({ cancellationPollMs: 100 });
-    const { proxied, serve } = await start(t, { featureLevel: 5 });
+    const { proxied, serve } = await start(t);
     const { proxy, client } = await proxied();
     const reads = () => operations(proxy).filter((route) => route === 'POST /messages/cancellations').length;
     // The first read stays open until the worker is idle, so that no other is on its way then.
     const idle = deferred();
-    proxy.fault = nextRequest('/cancellations', idle.promise);
+    proxy.fault = withoutLongPoll(nextRequest('/cancellations', idle.promise));
     const echo = client.queue('echo', () => eventually(reads));
     serve({}, client);
     await echo(1);
@@ -232,26 +235,5 @@ describe('job control', { concurrency: true }, () => {
       (await lost.promise).map(({ reason }) => reason?.name),
       ['LeaseLostError', undefined],
     );
-  });
-
-  it('names the feature level that is missing', async (t) => {
-    const { rs, serve } = await start(t, { featureLevel: 2 });
-    const queue = rs.queue('research', postpone, { attempts: 1 });
-    const [job, run] = [await queue.send(1), rs.scope(await rs.runId())];
-    serve();
-    for (const call of [
-      () => job.result(),
-      () => job.wake(),
-      () => job.cancel(),
-      () => run.task(job.id).wake(),
-      () => run.timers.create({ name: 'poll', everySeconds: 60, update: true }),
-      () => queue.schedule('nightly', { every: '1d' }),
-      () => queue.unschedule('nightly'),
-      () => queue.gather([1], { name: 'parts' }),
-      () => rs.queue('research', { partition: String }).send(2),
-      () => rs.emit('progress'),
-    ]) {
-      await assert.rejects(call, /ConfigError: .* needs feature level 3/);
-    }
   });
 });

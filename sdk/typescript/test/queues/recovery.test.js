@@ -9,35 +9,27 @@ import { start } from './helpers.js';
 const request = (rs, customer) => rs.child('request', { tags: { customer } });
 
 describe('once in a job', { concurrency: true }, () => {
-  for (const featureLevel of ['highest', 1]) {
-    it(`leaves the limit to the job unless it has attempts, at feature level ${featureLevel}`, async (t) => {
-      const { rs, serve } = await start(t, { featureLevel });
-      const ask = () => (context().attempt < 5 ? Promise.reject(new TypeError('fetch failed')) : 'found');
-      const steps = [rs.once(ask, { name: 'open' }), rs.once(ask, { name: 'limited', attempts: 3 })];
-      const research = rs.queue('research', (index) => steps[index](), { attempts: 5, backoff: 0 });
-      serve();
-      assert.equal(await research(0), 'found');
-      await assert.rejects(research(1), { message: /OnceFailedError: TypeError: fetch failed/ });
-    });
-  }
+  it('leaves the limit to the job unless it has attempts', async (t) => {
+    const { rs, serve } = await start(t);
+    const ask = () => (context().attempt < 5 ? Promise.reject(new TypeError('fetch failed')) : 'found');
+    const steps = [rs.once(ask, { name: 'open' }), rs.once(ask, { name: 'limited', attempts: 3 })];
+    const research = rs.queue('research', (index) => steps[index](), { attempts: 5, backoff: 0 });
+    serve();
+    assert.equal(await research(0), 'found');
+    await assert.rejects(research(1), { message: /OnceFailedError: TypeError: fetch failed/ });
+  });
 
-  for (const [featureLevel, reopens] of [
-    ['highest', true],
-    [3, false],
-  ]) {
-    it(`${reopens ? 'is' : 'is not'} reopened by a later attempt of a retry at level ${featureLevel}`, async (t) => {
-      const { rs, serve } = await start(t, { featureLevel });
-      let fixed = false;
-      const plan = rs.once(() => (fixed ? 'planned' : Promise.reject(new NonRetryableError('bug'))), { name: 'plan' });
-      const handler = () => (context().attempt === 1 ? Promise.reject(new Error('busy')) : plan());
-      const job = await rs.queue('research', handler, { attempts: 2, backoff: 0 }).send('tides');
-      serve();
-      await assert.rejects(job.result(), /bug/);
-      fixed = true;
-      const result = (await job.retry()).result();
-      await (reopens ? result : assert.rejects(result, /bug/));
-    });
-  }
+  it('is reopened by a later attempt of a retry', async (t) => {
+    const { rs, serve } = await start(t);
+    let fixed = false;
+    const plan = rs.once(() => (fixed ? 'planned' : Promise.reject(new NonRetryableError('bug'))), { name: 'plan' });
+    const handler = () => (context().attempt === 1 ? Promise.reject(new Error('busy')) : plan());
+    const job = await rs.queue('research', handler, { attempts: 2, backoff: 0 }).send('tides');
+    serve();
+    await assert.rejects(job.result(), /bug/);
+    fixed = true;
+    assert.equal(await (await job.retry()).result(), 'planned');
+  });
 
   it('keeps a failure that is newer than the retry, and asks once in each attempt', async (t) => {
     const { rs, serve, proxied } = await start(t);
@@ -67,26 +59,24 @@ describe("a customer's cap", { concurrency: true }, () => {
     assert.equal(await use(request(rs, 'globex'), () => cached('tides')), 'notes on tides');
   });
 
-  for (const featureLevel of ['highest', 3]) {
-    it(`fails a job at once through a group of errors, at feature level ${featureLevel}`, async (t) => {
-      const { rs, serve } = await start(t, { featureLevel });
-      const ask = rs.budget('llm', assert.fail, { ...CAP, reserve: 2 });
-      const research = rs.queue('research', () => Promise.any([Promise.reject(new Error('busy')), ask()]));
-      serve();
-      await assert.rejects(
-        use(request(rs, 'acme'), () => research('tides')),
-        {
-          code: 'TASK_FAILED',
-          message: /^BudgetExceededError: .*llm\[acme\]/,
-          traceback: /^AggregateError/,
-          attempts: 1,
-          ...(featureLevel === 3
-            ? { causeCode: undefined }
-            : { causeCode: 'INSUFFICIENT_BUDGET', budget: 'llm', key: 'acme' }),
-        },
-      );
-    });
-  }
+  it('fails a job at once through a group of errors', async (t) => {
+    const { rs, serve } = await start(t);
+    const ask = rs.budget('llm', assert.fail, { ...CAP, reserve: 2 });
+    const research = rs.queue('research', () => Promise.any([Promise.reject(new Error('busy')), ask()]));
+    serve();
+    await assert.rejects(
+      use(request(rs, 'acme'), () => research('tides')),
+      {
+        code: 'TASK_FAILED',
+        message: /^BudgetExceededError: .*llm\[acme\]/,
+        traceback: /^AggregateError/,
+        attempts: 1,
+        causeCode: 'INSUFFICIENT_BUDGET',
+        budget: 'llm',
+        key: 'acme',
+      },
+    );
+  });
 
   it("reaches the caller through a provider client's error and an outer job", async (t) => {
     const { rs, serve, server } = await start(t);

@@ -13,8 +13,8 @@ const failure = (promise) => promise.then(assert.fail, (error) => (assert.ok(err
  * Serves steps, one at a time, that fail while they are in `broken`. `succeeded` lists those that have returned, and
  * `request` defines a queue whose handler uses them. `serve` must follow it.
  */
-async function startSteps(t, broken, options) {
-  const started = await start(t, options);
+async function startSteps(t, broken) {
+  const started = await start(t);
   const [succeeded, calls] = [[], []];
   const handler = (number) => {
     calls.push(number);
@@ -213,16 +213,6 @@ describe('a retried request', { concurrency: true }, () => {
     await settled();
     broken.clear();
     assert.deepEqual(await (await job.retry()).result(), range(3));
-  });
-
-  it('reopens nothing at feature level 3', async (t) => {
-    const { step, request, calls, serve } = await startSteps(t, new Set([1]), { featureLevel: 3 });
-    const outer = request(() => step.gather([1], { name: 'steps', need: 1 }));
-    serve();
-    const { job } = await failure(outer('tides'));
-    assert.match((await failure((await job.retry()).result())).message, /step 1 is broken/);
-    assert.deepEqual(calls, [1]);
-    await assert.rejects(step.failed({ tag: 'customer=acme' }), /ConfigError: .* by tag needs feature level 4/);
   });
 
   it('gives its events and its result to a handle of the first job', async (t) => {

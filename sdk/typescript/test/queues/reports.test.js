@@ -121,30 +121,24 @@ describe('a worker with options that only producers apply', { concurrency: true 
     assert.deepEqual(omitted(server.warnings), []);
   });
 
-  for (const [featureLevel, labels] of [
-    [3, 0],
-    ['highest', 1],
-  ]) {
-    it(`logs the key in place of a label that may show the input, at feature level ${featureLevel}`, async (t) => {
-      const { rs, serve, warned } = await start(t, { featureLevel });
-      await rs.queue('logins', crash, { label: options.label, attempts: 1 }).send(login('ann'));
-      await rs.queue('logins').send(login('bob'));
-      serve();
-      await eventually(() => warned('will not be retried') === 2);
-      assert.deepEqual([warned('(for ann)'), warned('(logins:'), warned('hunter2')], [labels, 2 - labels, 0]);
-    });
-  }
+  it('logs the key in place of a label that may show the input', async (t) => {
+    const { rs, serve, warned } = await start(t);
+    await rs.queue('logins', crash, { label: options.label, attempts: 1 }).send(login('ann'));
+    await rs.queue('logins').send(login('bob'));
+    serve();
+    await eventually(() => warned('will not be retried') === 2);
+    assert.deepEqual([warned('(for ann)'), warned('(logins:'), warned('hunter2')], [1, 1, 0]);
+  });
 });
 
 describe('a gather in a handler that starts again', { concurrency: true }, () => {
-  for (const [what, count, { featureLevel, error = new Error('flaky'), name, durable }] of [
+  for (const [what, count, { error = new Error('flaky'), name, durable }] of [
     ['after a postponement warns once', 1, { error: new RetryLater(0) }],
-    ['after a failure warns once below feature level 4', 1, { featureLevel: 3 }],
     ['is quiet with a name', 0, { name: 'steps' }],
     ['is quiet in a durable job', 0, { durable: true }],
   ]) {
     it(what, async (t) => {
-      const { rs, serve, warned } = await start(t, { featureLevel });
+      const { rs, serve, warned } = await start(t);
       const [steps, counts] = [rs.queue('steps', String), []];
       const research = async () => {
         await steps.gather([context().key], { name });

@@ -9,8 +9,8 @@ import { start } from './helpers.js';
 
 const PRICED = { name: 'llm', reserve: 0.004, cost: () => 0.0004 };
 
-async function startWithBudget(t, featureLevel, limit = 1) {
-  const started = await start(t, { featureLevel });
+async function startWithBudget(t, limit = 1) {
+  const started = await start(t);
   await started.rs.setup({ budgets: { llm: { limit } } });
   const run = await started.rs.scopes.create();
   /** Waits until the budget has spent this amount, and holds no reservation. */
@@ -55,71 +55,65 @@ describe('admission', { concurrency: true }, () => {
   }
 });
 
-for (const level of ['highest', 1]) {
-  const rounded = (amount) => (level !== 1 ? amount : Math.ceil(amount * 100) / 100);
-
-  describe(`the charge of a job at feature level ${level}`, { concurrency: true }, () => {
-    for (const [outcome, handler, cost, amount] of [
-      ['returns', () => ({ usd: 0.0004 }), async ({ usd }) => usd, 0.0004],
-      ['returns without a cost function', () => 1, undefined, 0.004],
-      ['reports a cost and returns', () => reportCost(0.0007), undefined, 0.0007],
-      ['costs more than it reserved', () => 0.0312, Number, 0.0312],
-      ['returns a result that cannot be stored', () => 'x'.repeat(70_000), PRICED.cost, 0.0004],
-      ['has a cost function that throws', () => 1, fail, 0.004],
-      ['throws', fail, PRICED.cost, 0],
-      ['reports a cost and throws', () => fail(reportCost(0.0007)), PRICED.cost, 0.0007],
-      ['is aborted', () => AbortSignal.abort().throwIfAborted(), PRICED.cost, 0.004],
-    ]) {
-      it(`is ${rounded(amount)} if it ${outcome}`, async (t) => {
-        const { rs, serve, spends, warned } = await startWithBudget(t, level);
-        const ask = rs.queue('ask', handler, { attempts: 1, budget: { ...PRICED, cost } });
-        const worker = serve({ shutdownTimeout: Infinity });
-        await ask('Why?').catch((error) => assert.ok(error instanceof TaskFailedError));
-        await worker.stop();
-        await spends(rounded(amount));
-        assert.equal(warned('failed to compute the cost'), cost === fail ? 1 : 0);
-      });
-    }
-
-    it('is its cost if it returns after its lease, reservation and run have ended', async (t) => {
-      const { server, rs, serve, spends } = await startWithBudget(t, level);
-      const handler = async () => {
-        await server.client().stop();
-        await server.advance(7200);
-        await rs.scopes.create(); // the response tells the client the new time
-      };
-      await rs.queue('ask', handler, { budget: PRICED }).send('Why?');
-      await serve({ shutdownTimeout: Infinity }).ended;
-      await spends(rounded(0.0004));
-    });
-
-    it('is its reservation at shutdown, plus the difference if it then returns a higher cost', async (t) => {
-      const { rs, serve, spends } = await startWithBudget(t, level);
-      const gate = deferred();
-      const handler = t.mock.fn(() => gate.promise);
-      await rs.queue('ask', handler, { budget: { name: 'llm', reserve: 0.02, cost: Number } }).send('Why?');
-      const worker = serve();
-      await eventually(() => handler.mock.callCount() === 1);
-      await worker.stop();
-      await spends(0.02);
-      gate.resolve(0.03);
-      await spends(0.03);
-    });
-
-    it('stops the queue when sub-cent costs have exhausted the budget', async (t) => {
-      const { rs, serve, spends, states, warned } = await startWithBudget(t, level, 0.02);
-      const ask = rs.queue('ask', String, { attempts: 1, budget: { name: 'llm', reserve: 0.004 } });
-      await Promise.all(range(6).map(ask.send));
+describe('the charge of a job', { concurrency: true }, () => {
+  for (const [outcome, handler, cost, amount] of [
+    ['returns', () => ({ usd: 0.0004 }), async ({ usd }) => usd, 0.0004],
+    ['returns without a cost function', () => 1, undefined, 0.004],
+    ['reports a cost and returns', () => reportCost(0.0007), undefined, 0.0007],
+    ['costs more than it reserved', () => 0.0312, Number, 0.0312],
+    ['returns a result that cannot be stored', () => 'x'.repeat(70_000), PRICED.cost, 0.0004],
+    ['has a cost function that throws', () => 1, fail, 0.004],
+    ['throws', fail, PRICED.cost, 0],
+    ['reports a cost and throws', () => fail(reportCost(0.0007)), PRICED.cost, 0.0007],
+    ['is aborted', () => AbortSignal.abort().throwIfAborted(), PRICED.cost, 0.004],
+  ]) {
+    it(`is ${amount} if it ${outcome}`, async (t) => {
+      const { rs, serve, spends, warned } = await startWithBudget(t);
+      const ask = rs.queue('ask', handler, { attempts: 1, budget: { ...PRICED, cost } });
       const worker = serve({ shutdownTimeout: Infinity });
-      await spends(0.02);
-      if (level === 1) await eventually(() => warned('did not start and keeps its attempts') > 1);
+      await ask('Why?').catch((error) => assert.ok(error instanceof TaskFailedError));
       await worker.stop();
-      const succeeded = level !== 1 ? 5 : 2;
-      await eventually(async () => (await states()).filter((state) => state === 'PENDING').length === 6 - succeeded);
-      assert.equal((await states()).filter((state) => state === 'SUCCEEDED').length, succeeded);
+      await spends(amount);
+      assert.equal(warned('failed to compute the cost'), cost === fail ? 1 : 0);
     });
+  }
+
+  it('is its cost if it returns after its lease, reservation and run have ended', async (t) => {
+    const { server, rs, serve, spends } = await startWithBudget(t);
+    const handler = async () => {
+      await server.client().stop();
+      await server.advance(7200);
+      await rs.scopes.create(); // the response tells the client the new time
+    };
+    await rs.queue('ask', handler, { budget: PRICED }).send('Why?');
+    await serve({ shutdownTimeout: Infinity }).ended;
+    await spends(0.0004);
   });
-}
+
+  it('is its reservation at shutdown, plus the difference if it then returns a higher cost', async (t) => {
+    const { rs, serve, spends } = await startWithBudget(t);
+    const gate = deferred();
+    const handler = t.mock.fn(() => gate.promise);
+    await rs.queue('ask', handler, { budget: { name: 'llm', reserve: 0.02, cost: Number } }).send('Why?');
+    const worker = serve();
+    await eventually(() => handler.mock.callCount() === 1);
+    await worker.stop();
+    await spends(0.02);
+    gate.resolve(0.03);
+    await spends(0.03);
+  });
+
+  it('stops the queue when sub-cent costs have exhausted the budget', async (t) => {
+    const { rs, serve, spends, states } = await startWithBudget(t, 0.02);
+    const ask = rs.queue('ask', String, { attempts: 1, budget: { name: 'llm', reserve: 0.004 } });
+    await Promise.all(range(6).map(ask.send));
+    const worker = serve({ shutdownTimeout: Infinity });
+    await spends(0.02);
+    await worker.stop();
+    await eventually(async () => (await states()).filter((state) => state === 'PENDING').length === 1);
+    assert.equal((await states()).filter((state) => state === 'SUCCEEDED').length, 5);
+  });
+});
 
 describe('the budget of a queue', { concurrency: true }, () => {
   for (const [reaction, amount] of [

@@ -12,8 +12,8 @@ const fails = () => {
 };
 
 /** Starts a worker behind a proxy. `nack()` waits for the body of its first nack. */
-async function observed(t, serverOptions) {
-  const started = await start(t, serverOptions);
+async function observed(t) {
+  const started = await start(t);
   const { proxy, client } = await started.proxied();
   const nack = async () =>
     JSON.parse((await eventually(() => proxy.requests.find(({ path }) => /nack$/.test(path)))).body);
@@ -56,14 +56,6 @@ describe('backoff', () => {
     await client.queue('pages', fails).send('a.html');
     serve({}, client);
     assert.deepEqual(Object.keys(await nack()).sort(), ['error', 'retry', 'token', 'traceback']);
-  });
-
-  it('is rounded up to whole seconds at feature level 1', async (t) => {
-    const { client, serve, nack, warned } = await observed(t, { featureLevel: 1 });
-    await client.queue('pages', fails, { backoff: { initial: 59.5, jitter: false } }).send('a.html');
-    serve({}, client);
-    assert.equal((await nack()).delaySeconds, 60);
-    await eventually(() => warned('will be retried'));
   });
 });
 
@@ -167,17 +159,15 @@ it('send takes a priority and a delay', async (t) => {
   assert.equal(await later.result(), 3);
 });
 
-for (const featureLevel of ['highest', 1]) {
-  it(`label names the jobs of send and gather, or is ignored, at feature level ${featureLevel}`, async (t) => {
-    const { rs, serve } = await start(t, { featureLevel });
-    const pages = rs.queue('pages', fails, { attempts: 1, label: ({ url }) => url });
-    serve();
-    const input = { url: 'a'.repeat(300), token: 'secret' };
-    const errors = [await failure(pages(input)), ...(await pages.gather([input], { returnExceptions: true }))];
-    for (const { label } of errors) assert.equal(label === `${'a'.repeat(117)}...`, featureLevel !== 1);
-    await assert.rejects(pages.send({}), /label: must return a non-empty string/);
-  });
-}
+it('label names the jobs of send and gather', async (t) => {
+  const { rs, serve } = await start(t);
+  const pages = rs.queue('pages', fails, { attempts: 1, label: ({ url }) => url });
+  serve();
+  const input = { url: 'a'.repeat(300), token: 'secret' };
+  const errors = [await failure(pages(input)), ...(await pages.gather([input], { returnExceptions: true }))];
+  for (const { label } of errors) assert.equal(label, `${'a'.repeat(117)}...`);
+  await assert.rejects(pages.send({}), /label: must return a non-empty string/);
+});
 
 it('invalid retry options are rejected when the queue is defined', async () => {
   const rs = new Runstate({ apiKey: 'key', spaceId: 'space' });
@@ -197,8 +187,8 @@ it('invalid retry options are rejected when the queue is defined', async () => {
 
 describe('a failed job', () => {
   /** Serves a queue that fails for odd pages until `bug.fixed` is set. */
-  async function crawler(t, options) {
-    const started = await start(t, options);
+  async function crawler(t) {
+    const started = await start(t);
     const bug = { fixed: false };
     function parsePage({ page }) {
       if (page % 2 === 0 || bug.fixed) return page * 10;
@@ -266,14 +256,6 @@ describe('a failed job', () => {
       ['not_accepted', 20, 'not_accepted'],
     );
     await assert.rejects(pages.gather(inputs, { returnExceptions: true, need: 1 }), /omit need/);
-  });
-
-  it('cannot be retried or listed at feature level 1', async (t) => {
-    const { pages } = await crawler(t, { featureLevel: 1 });
-    const { job } = await failure(pages({ page: 1 }));
-    for (const call of [() => job.retry(), pages.failed, pages.retryFailed]) {
-      await assert.rejects(call, { name: 'ConfigError', message: /runstate cluster feature-level 2/ });
-    }
   });
 
   it('reopens its failed once keys when it is retried, and keeps the results of the others', async (t) => {

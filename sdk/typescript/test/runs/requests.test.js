@@ -83,20 +83,6 @@ describe('opening a run', { concurrency: true }, () => {
       assert.throws(call, { name: 'ConfigError', message });
     }
   });
-
-  test('at feature level 2, wrappers follow use, but keys, tags and jobs under use are rejected', async (t) => {
-    const { rs } = await start(t, { featureLevel: 2 });
-    const [child, queue] = [rs.child(), rs.queue('research')];
-    assert.equal(await use(child, rs.once(currentId, { name: 'plan' })), await child.runId());
-    for (const call of [
-      () => rs.child('request', { key: 'a' }).runId(),
-      () => rs.scopes.create({ tags: { customer: 'acme' } }),
-      () => use(child, () => queue.send('tides')),
-      () => use(child, () => queue.gather(['tides'])),
-    ]) {
-      await assert.rejects(call, { name: 'ConfigError', message: /feature-level 3/ });
-    }
-  });
 });
 
 describe('use', { concurrency: true }, () => {

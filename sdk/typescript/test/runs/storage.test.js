@@ -5,6 +5,7 @@ import { describe, test } from 'node:test';
 import OpenAI from 'openai';
 import { context, Meter, reportCost } from 'runstate-cluster-sdk';
 import { start } from '../queues/helpers.js';
+import { useWallClock } from '../support/clocks.js';
 import { json, nextRequest, requested } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
 import { gated, startClient } from '../support/verbs.js';
@@ -63,13 +64,8 @@ describe('ttl', { concurrency: true }, () => {
     assert.deepEqual([ids[0] === ids[1], ids[1] === ids[2]], [true, false]);
   });
 
-  test('needs feature level 3, and is at most 365 days', async (t) => {
-    const { rs } = await start(t, { featureLevel: 2 });
-    const [queue, options] = [rs.queue('refresh', { ttl: 0 }), { name: 'page', ttl: 0 }];
-    const stacked = rs.once(rs.slots('browser', counter(), { max: 1 }), options);
-    for (const call of [rs.once(counter(), options), stacked, () => queue.send(1), () => queue.gather([1])]) {
-      await assert.rejects(call, { name: 'ConfigError', message: /with ttl needs feature level 3/ });
-    }
+  test('is at most 365 days', async (t) => {
+    const { rs } = await start(t);
     assert.throws(() => rs.queue('refresh', { ttl: '366d' }), /ttl: must be at most 365 days/);
   });
 });
@@ -77,26 +73,23 @@ describe('ttl', { concurrency: true }, () => {
 describe('a transient reservation', { concurrency: true }, () => {
   const priced = { reserve: 1, limit: 9, cost: Number };
 
-  for (const featureLevel of [2, 3, 'highest']) {
-    test(`is requested by wrappers but not by handles, at feature level ${featureLevel}`, async (t) => {
-      const { proxy, client } = await (await start(t, { featureLevel })).proxied();
-      for (const options of [priced, { ...priced, onExpiry: 'charge' }]) {
-        for (const cost of [0, 1]) await client.budget('llm', Number, options)(cost);
-      }
-      await (
-        await client
-          .scope(await client.runId())
-          .budget('llm')
-          .reserve({ amount: 1 })
-      ).void({ usageKey: 'unused' });
-      const ends = proxy.requests.filter(({ path }) => /(settle|void|release)$/.test(path));
-      const expected = featureLevel !== 2 || undefined;
-      assert.deepEqual(
-        ends.map(({ body }) => JSON.parse(body).transient),
-        [expected, expected, expected, expected, undefined],
-      );
-    });
-  }
+  test('is requested by wrappers but not by handles', async (t) => {
+    const { proxy, client } = await (await start(t)).proxied();
+    for (const options of [priced, { ...priced, onExpiry: 'charge' }]) {
+      for (const cost of [0, 1]) await client.budget('llm', Number, options)(cost);
+    }
+    await (
+      await client
+        .scope(await client.runId())
+        .budget('llm')
+        .reserve({ amount: 1 })
+    ).void({ usageKey: 'unused' });
+    const ends = proxy.requests.filter(({ path }) => /(settle|void|release)$/.test(path));
+    assert.deepEqual(
+      ends.map(({ body }) => JSON.parse(body).transient),
+      [true, true, true, true, undefined],
+    );
+  });
 
   for (const options of [priced, { ...priced, onExpiry: 'charge' }]) {
     for (const stacked of [false, true]) {
@@ -117,11 +110,13 @@ describe('a transient reservation', { concurrency: true }, () => {
 });
 
 test('a retry that cannot tell whether its reservation was settled charges, and warns', async (t) => {
-  const { proxied, warned } = await start(t, { featureLevel: 2 });
+  const clock = useWallClock();
+  const { proxied, warned } = await start(t);
   const { proxy, client } = await proxied();
   const faults = ['lose-response', json(404, { error: { code: 'NOT_FOUND', message: 'purged' } })];
   proxy.fault = ({ path }) => (path.endsWith('/settle') ? faults.shift() : undefined);
-  await client.budget('llm', Number, { reserve: 1, limit: 9, cost: Number })(3);
+  const outlastRetention = () => ((clock.aheadMs = 25 * 3_600_000), 3);
+  await client.budget('llm', outlastRetention, { reserve: 1, limit: 9, cost: Number })();
   assert.equal(warned('a cost of 3 may be counted twice'), 1);
 });
 

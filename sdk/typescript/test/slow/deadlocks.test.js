@@ -122,12 +122,4 @@ describe('work that waits for itself', { concurrency: true }, () => {
     serve();
     assert.equal(await outer(2, { timeout: HANG_SECONDS }), 'done');
   });
-
-  it('sends no report at feature level 1', async (t) => {
-    const { proxy, client } = await (await start(t, { featureLevel: 1 })).proxied();
-    const step = client.once(() => sleep(2500), { name: 'step' });
-    const held = client.slots('browser', () => Promise.all([step(), step()]), { max: 1 });
-    await held();
-    assert.ok(!proxy.requests.some(({ path, body }) => `${path}${body}`.includes('waits/report')));
-  });
 });

@@ -11,7 +11,7 @@ import { BedrockRuntimeClient, ConverseCommand } from '@aws-sdk/client-bedrock-r
 import { trace } from '@opentelemetry/api';
 import { addFetchInstrumentationHandler } from '@sentry/core';
 import OpenAI from 'openai';
-import { BudgetExceededError, Meter, receive, refusalOf, use } from 'runstate-cluster-sdk';
+import { BudgetExceededError, Meter, receive, refusalOf } from 'runstate-cluster-sdk';
 import { isForeignCall, isModelCall } from '../../dist/llm/requests.js';
 import { Coverage, FURTHER_VARIABLES, isFurtherServer, VARIABLES } from '../../dist/llm/servers.js';
 import { STUCK, test } from '../durable/scene.js';
@@ -214,7 +214,6 @@ for (const [url, body, cause] of [
   ['https://llm.example.test/v1/messages', REQUEST, 'does not know that server'],
   ['https://ai-gateway.vercel.sh/v3/ai/language-model', {}, 'does not understand POST /v3/ai/language-model'],
   ['https://api.mistral.ai/v1/conversations', { inputs: 'Hi' }, 'POST /v1/conversations'],
-  [`${AZURE}/v1/chat/completions`, { ...REQUEST, model: 'private' }, "model 'private' has no known price"],
 ]) {
   test(`reports a call that it cannot charge, and refuses it if strict: ${url}`, async (s, t) => {
     const { meter } = await start(s, t);
@@ -254,101 +253,54 @@ for (const [way, call] of Object.entries({
   });
 }
 
-test('charges a further server without refusing what passed before', async (s, t) => {
-  const { spent } = await start(s, t);
+test('refuses a call to a further server that has no price, unless another meter names that server', async (s, t) => {
+  const { meter, spent } = await start(s, t);
   const post = mockServers();
-  const prices = { small: { input: 1, output: 1 } };
-  new Meter('paid', { budget: '50', prices, unmetered: 'error', runstate: s.rs }).instrument();
-  const refusals = [
-    await post(`${AZURE}/v1/chat/completions`),
-    await post(`${AZURE}/v1/chat/completions`, { ...REQUEST, model: 'private' }),
-    await post(`${AZURE}/speechtotext/transcriptions:transcribe`, {}),
-  ];
+  meter.instrument();
+  assert.equal(await post(`${AZURE}/v1/chat/completions`), undefined);
+  assert.equal(await post(`${AZURE}/speechtotext/transcriptions:transcribe`, {}), undefined);
+  const unpriced = () => post(`${AZURE}/v1/chat/completions`, { ...REQUEST, model: 'private' });
+  assert.match(await unpriced(), /'private' has no known price, so the call was not sent/);
   t.after(() => s.meter.uninstrument());
   s.meter.instrument(AZURE);
-  refusals.push(await post(`${AZURE}/v1/chat/completions`));
-  assert.deepEqual([refusals.filter(Boolean), await spent()], [[], 1]);
+  assert.deepEqual([await unpriced(), await spent()], [undefined, 1]);
 });
 
-test('charges a call to a further server whose Request has a streamed body', async (s, t) => {
+test('charges a call to a further server whose body is a stream', async (s, t) => {
   const { meter, spent } = await start(s, t);
   mockServers();
   meter.instrument();
-  const body = new Blob([JSON.stringify(REQUEST)]).stream();
-  await (await fetch(new Request(`${AZURE}/v1/chat/completions`, { method: 'POST', body, duplex: 'half' }))).text();
-  assert.deepEqual([await spent(), s.server.warnings], [1, []]);
+  const init = () => ({ method: 'POST', body: new Blob([JSON.stringify(REQUEST)]).stream(), duplex: 'half' });
+  await (await fetch(new Request(`${AZURE}/v1/chat/completions`, init()))).text();
+  await (await fetch(`${AZURE}/v1/chat/completions`, init())).text();
+  assert.deepEqual([await spent(), s.server.warnings], [2, []]);
 });
 
-for (const obstacle of ['tag', 'slot', 'slot of the job']) {
-  for (const place of ['plain', 'agent', 'strict']) {
-    test(`a call to a further server bypasses only a limit that its caller cannot meet: ${obstacle}, ${place}`, async (s, t) => {
-      const { spent } = await start(s, t);
-      const post = mockServers();
-      await s.rs.setup({ slots: { 'paid:concurrency': { max: 1 } } });
-      const budgets = obstacle === 'tag' ? { customers: { limit: '5', by: 'customer' } } : undefined;
-      const prices = { small: { input: 1, output: 1 } };
-      const meter = new Meter('paid', { budget: '50', budgets, prices, concurrency: 1, timeout: 0, runstate: s.rs });
-      meter.instrument({ strict: place === 'strict' });
-      const call = async () => assert.equal(await post(`${AZURE}/v1/chat/completions`), undefined);
-      const slots = obstacle === 'slot of the job' ? 'paid:concurrency' : undefined;
-      const program = obstacle === 'slot' ? s.rs.slots('paid:concurrency', call) : call;
-      const outcome = await s.run(program, { isAgent: place === 'agent', attempts: 1, slots });
-      const bypassed = s.warned(obstacle === 'tag' ? "bypass budget 'customers'" : "bypass pool 'paid:concurrency'");
-      assert.deepEqual([await spent(), bypassed], place === 'plain' ? [1, 1] : [0, 0]);
-      assert.match(String(outcome), place === 'plain' ? /^null$/ : /has no such tag|paid:concurrency/);
-    });
-  }
-}
-
-test('a call to a further server needs no budget, and takes a slot while one is free', async (s, t) => {
+test("refuses a call to a further server whose run lacks a budget's tag", async (s, t) => {
   await start(s, t);
   const post = mockServers();
   const budgets = { customers: { limit: '5', by: 'customer' } };
-  const prices = { small: { input: 1, output: 1 } };
-  new Meter('paid', { budgets, prices, concurrency: 2, runstate: s.rs }).instrument();
-  const call = () => post(`${AZURE}/v1/chat/completions`);
-  assert.equal(await s.rs.slots('paid:concurrency', call, { max: 2 })(), undefined);
-  await use(s.rs.child('request', { tags: { customer: 'acme' } }), call);
-  assert.deepEqual(
-    [s.warned("their run lacks the tag 'customer'"), s.server.warnings.length, Number(await s.rs.spent('customers'))],
-    [1, 1, 1],
-  );
+  new Meter('paid', { budgets, prices: { small: { input: 1, output: 1 } }, runstate: s.rs }).instrument();
+  assert.match(await post(`${AZURE}/v1/chat/completions`), /has no such tag/);
 });
 
-test('reports a handle that charges the budget of a further server', async (s, t) => {
+test('a call to a further server waits for a slot that its caller holds', async (s, t) => {
   const { meter } = await start(s, t);
   const post = mockServers();
-  const budget = s.rs.scope(await s.rs.runId()).budget('paid');
-  const charge = async () => (await budget.reserve({ amount: '1' })).settle({ amount: '1', usageKey: 'call' });
   meter.instrument();
-  await post('https://api.openai.com/v1/chat/completions');
-  await charge();
-  assert.deepEqual(s.server.warnings, []);
-  await post(`${AZURE}/v1/chat/completions`);
-  await charge();
-  assert.equal(s.warned('If these are the same calls, they are charged twice'), 1);
+  const call = s.rs.slots('paid:concurrency', () => post(`${AZURE}/v1/chat/completions`), { max: 1 });
+  assert.match(await call(), /pool 'paid:concurrency' has too few free slots/);
 });
 
-for (const [place, dollars] of Object.entries({ budget: 0, queue: 0, agent: 1, once: 1, strict: 1 })) {
-  test(`leaves a further server to a program that charges the call: ${place}`, async (s, t) => {
-    const { meter, spent } = await start(s, t);
-    const post = mockServers();
-    const call = async () => void (await post(`${AZURE}/v1/chat/completions`));
-    await s.rs.setup({ budgets: { paid: '50', own: '50' } });
-    meter.instrument({ strict: place === 'strict' });
-    if (place === 'budget' || place === 'strict') await s.rs.budget('own', call, { reserve: '2' })();
-    else {
-      const work = place === 'once' ? s.rs.once(call, { name: 'ask' }) : call;
-      const queue = s.rs[place === 'queue' ? 'queue' : 'agent']('asks', () => work(), {
-        budget: { name: 'own', reserve: '2' },
-      });
-      const worker = s.serve({}, s.rs);
-      await queue(null);
-      await worker.stop();
-    }
-    assert.equal(await spent(), dollars);
-  });
-}
+test('caps the calls to a further server that run under another budget', async (s, t) => {
+  const { meter, spent } = await start(s, t, '1');
+  const post = mockServers();
+  meter.instrument();
+  const call = s.rs.budget('own', () => post(`${AZURE}/v1/chat/completions`), { reserve: '2', limit: '50' });
+  assert.equal(await call(), undefined);
+  assert.match(await call(), /budget 'paid'/);
+  assert.equal(await spent(), 1);
+});
 
 test("works above and below Sentry's wrapper of fetch", async (s, t) => {
   const { url, meter, spent } = await start(s, t);
@@ -364,14 +316,14 @@ test("works above and below Sentry's wrapper of fetch", async (s, t) => {
 });
 
 /** Starts a job that posts to another service's `/messages`, calls a model and acts on its reply. */
-async function park(s, url, fetch, options) {
+async function park(s, url, fetch) {
   const program = async () => {
     await postMessage(url);
     const chat = (span) => ask(url, fetch).finally(() => span.end());
     await s.act((await trace.getTracer('agent').startActiveSpan(url, chat)).id);
     return receive('ok');
   };
-  await s.start(program, { ...STUCK, ...options });
+  await s.start(program, STUCK);
   await s.pause();
   await s.job.send('ok', true);
 }
@@ -420,19 +372,13 @@ test('a check refuses a model call through node:http', async (s, t) => {
   assert.deepEqual([/model call to 127.0.0.1 that no meter records/.test(unchecked[0].cause), calls.length], [true, 1]);
 });
 
-for (const isAgent of [false, true]) {
-  test(`only an agent records a call to a further server: ${isAgent}`, async (s, t) => {
-    const { url, meter } = await start(s, t);
-    process.env.ANTHROPIC_FOUNDRY_BASE_URL = url;
-    meter.instrument();
-    await park(s, url, undefined, { isAgent });
-    const recorded = (await s.job.steps()).filter(({ kind }) => kind === 'model');
-    assert.deepEqual(
-      [recorded.length, s.warned("or pass its server's URL to instrument()")],
-      isAgent ? [1, 0] : [0, 1],
-    );
-  });
-}
+test('records a call to a further server', async (s, t) => {
+  const { url, calls, meter } = await start(s, t);
+  process.env.ANTHROPIC_FOUNDRY_BASE_URL = url;
+  meter.instrument();
+  await park(s, url);
+  assert.deepEqual([await s.finish(), calls.length], [true, 1]);
+});
 
 for (const work of ['no call', 'a call', 'a sub-agent']) {
   test(`reports a job that succeeds before any call has reached a meter: ${work}`, async (s, t) => {

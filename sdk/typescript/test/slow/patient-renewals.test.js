@@ -14,7 +14,7 @@ async function start(t) {
     method === 'GET' ? respond({}) : copies.push({ at: clock.now, url, respond }),
   );
   const transport = new Transport(CONFIG.transport);
-  await transport.featureLevel();
+  await transport.clusterTime(); // the response names the leader
   return { clock, copies, renew: () => transport.renew(RENEW, { withinMs: 18_000 }) };
 }
 

@@ -56,20 +56,15 @@ describe('tracing', { concurrency: true }, () => {
     assert.deepEqual(activeInSteps.sort(), members.map(idOf).sort());
   });
 
-  for (const [why, featureLevel, sending] of [
-    ['outside a span', 'highest', (send) => send()],
-    ['below feature level 4', 3, inWebSpan],
-  ]) {
-    it(`starts a trace for a job that was sent ${why}, whatever was active in serve`, async (t) => {
-      const { rs, serve } = await start(t, { featureLevel });
-      const queue = rs.queue(why, String);
-      inWebSpan(() => serve());
-      await sending(() => queue(1));
-      const [{ parentSpanContext, links }] = await spans(`process ${why}`, 1);
-      assert.deepEqual([parentSpanContext, links], [undefined, []]);
-      assert.equal(named(`send ${why}`).length, Number(featureLevel === 3));
-    });
-  }
+  it('starts a trace for a job that was sent outside a span, whatever was active in serve', async (t) => {
+    const { rs, serve } = await start(t);
+    const queue = rs.queue('untraced', String);
+    inWebSpan(() => serve());
+    await queue(1);
+    const [{ parentSpanContext, links }] = await spans('process untraced', 1);
+    assert.deepEqual([parentSpanContext, links], [undefined, []]);
+    assert.equal(named('send untraced').length, 0);
+  });
 
   it('keeps the decision not to sample a trace', async (t) => {
     const { rs, serve } = await start(t);

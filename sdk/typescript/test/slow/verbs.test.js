@@ -13,46 +13,44 @@ import { abortable, gated, startClient } from '../support/verbs.js';
 const priced = { reserve: 0.4, limit: 10, cost: (response) => response.usd };
 
 describe('wrapped functions', { concurrency: true }, () => {
-  for (const featureLevel of ['highest', 1]) {
-    for (const [outcome, make, spent] of [
-      ['returns', gated, 0.31],
-      ['throws', abortable, 0.4],
-    ]) {
-      it(`charge ${spent} for a call that ${outcome} after it lost its slot, at feature level ${featureLevel}`, async (t) => {
-        useTimings(FREQUENT_CHECKS);
-        const { rs, server, balance } = await startClient(t, { featureLevel });
-        const work = make();
-        const ask = rs.budget('llm', rs.slots('gpu', work, { max: 1 }), priced);
-        const call = assert.rejects(ask(), LeaseLostError);
-        const { signal, throwIfLost } = await work.started;
-        await server.advance(31);
-        assert.ok((await aborted(signal)) instanceof LeaseLostError);
-        assert.throws(throwIfLost, LeaseLostError);
-        if (outcome === 'returns') work.resolve({ usd: 0.31 });
-        await call;
-        assert.deepEqual(await balance(), { spent, reserved: 0 });
-      });
-    }
+  for (const [outcome, make, spent] of [
+    ['returns', gated, 0.31],
+    ['throws', abortable, 0.4],
+  ]) {
+    it(`charge ${spent} for a call that ${outcome} after it lost its slot`, async (t) => {
+      useTimings(FREQUENT_CHECKS);
+      const { rs, server, balance } = await startClient(t);
+      const work = make();
+      const ask = rs.budget('llm', rs.slots('gpu', work, { max: 1 }), priced);
+      const call = assert.rejects(ask(), LeaseLostError);
+      const { signal, throwIfLost } = await work.started;
+      await server.advance(31);
+      assert.ok((await aborted(signal)) instanceof LeaseLostError);
+      assert.throws(throwIfLost, LeaseLostError);
+      if (outcome === 'returns') work.resolve({ usd: 0.31 });
+      await call;
+      assert.deepEqual(await balance(), { spent, reserved: 0 });
+    });
+  }
 
-    it(`take over from a killed process, which is charged nothing, at feature level ${featureLevel}`, async (t) => {
-      const { server, balance, proxied } = await startClient(t, { featureLevel });
-      const source = `
+  it('take over from a killed process, which is charged nothing', async (t) => {
+    const { server, balance, proxied } = await startClient(t);
+    const source = `
         import { budget, once } from 'runstate-cluster-sdk';
         const work = () => new Promise((resolve) => setTimeout(resolve, 60_000, console.log('started')));
         await once(budget('llm', work, { reserve: 0.4, limit: 10 }), { name: 'research', attempts: 1 })('acme');`;
-      const [program, { proxy, client }] = [startProgram(t, source, server.env), await proxied()];
-      await program.printed('started');
-      const waiting = client.once(() => context().attempt, { name: 'research', attempts: 1 })('acme');
-      await requested(proxy, /waitMs/);
-      program.kill('SIGKILL');
-      await program.exited;
-      await server.advance(31);
-      assert.equal(await waiting, 1);
-      await server.advance(3700);
-      await eventually(async () => (await balance()).reserved === 0);
-      assert.equal((await balance()).spent, 0);
-    });
-  }
+    const [program, { proxy, client }] = [startProgram(t, source, server.env), await proxied()];
+    await program.printed('started');
+    const waiting = client.once(() => context().attempt, { name: 'research', attempts: 1 })('acme');
+    await requested(proxy, /waitMs/);
+    program.kill('SIGKILL');
+    await program.exited;
+    await server.advance(31);
+    assert.equal(await waiting, 1);
+    await server.advance(3700);
+    await eventually(async () => (await balance()).reserved === 0);
+    assert.equal((await balance()).spent, 0);
+  });
 
   it('stop waiting for a slot when the lease of an outer once is lost', async (t) => {
     useTimings(FREQUENT_CHECKS);

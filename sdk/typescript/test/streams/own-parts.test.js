@@ -150,16 +150,3 @@ it('rejects invalid arguments', () => {
   ];
   for (const [call, message] of invalid) assert.throws(call, { name: 'ConfigError', message });
 });
-
-it('runs a job without a stream below feature level 7', async (t) => {
-  const { rs, serve, warned } = await start(t, { featureLevel: 6 });
-  const chat = rs.queue('chat', () => part('status', (write) => (write('Searching'), 'done')), {
-    durable: true,
-    stream: true,
-  });
-  serve();
-  const job = await chat.send('x');
-  assert.equal(await job.result({ timeout: HANG_SECONDS }), 'done');
-  assert.equal(warned('jobs run without a stream'), 1);
-  await assert.rejects(job.stream().next(), ConfigError);
-});

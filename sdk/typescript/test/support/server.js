@@ -34,15 +34,15 @@ function command(fields) {
   return new Promise((resolve) => waiting.set(lastNumber, resolve));
 }
 
-/** Starts an empty server that ends, with its clients, when the test `t` does. */
-export async function startServer(t, { featureLevel = 'highest' } = {}) {
+/** Starts an empty server that ends, with its clients, when the test `t` does. By default, it has the highest level. */
+export async function startServer(t, { featureLevel } = {}) {
   openServers++;
   const {
     server,
     url,
     space_id: spaceId,
     api_key: apiKey,
-  } = await command({ do: 'open', feature_level: featureLevel === 'highest' ? undefined : featureLevel });
+  } = await command({ do: 'open', feature_level: featureLevel });
   const clients = [];
   const warnings = [];
   t.after(async () => {
@@ -68,6 +68,9 @@ export async function startServer(t, { featureLevel = 'highest' } = {}) {
     /** Moves the server's clock forward. A client notices an expired lease at its next renewal. */
     advance: (seconds) => command({ do: 'advance', server, seconds }),
 
+    /** Raises the feature level, as a leader does once all members support the next one. */
+    raiseLevel: () => command({ do: 'raise', server }),
+
     /** Sends a request without the SDK, to a path in the space, and returns the response's body. */
     async http(method, path, body) {
       const headers = { authorization: `Bearer ${apiKey}`, 'content-type': 'application/json' };
@@ -92,9 +95,7 @@ export async function eventually(check, timeoutMs = HANG_MS) {
 
 /** Returns a promise with its `resolve` and `reject` functions. */
 export function deferred() {
-  const result = {};
-  result.promise = new Promise((resolve, reject) => Object.assign(result, { resolve, reject }));
-  return result;
+  return Promise.withResolvers();
 }
 
 /** Blocks the event loop, as `execSync` or a long computation does. */

@@ -29,8 +29,8 @@ export function stack(rs, verbs, fn, { unmerged, timeout } = {}) {
  *
  * `impatient` is the same stack with a timeout of 0.
  */
-export async function startStack(t, verbs, fn, { featureLevel, unmerged, ...clientOptions } = {}) {
-  const started = await startClient(t, { featureLevel });
+export async function startStack(t, verbs, fn, { unmerged, ...clientOptions } = {}) {
+  const started = await startClient(t);
   const { proxy, client } = await started.proxied(clientOptions);
   const work = (name) => (name === 'first' ? { usd: 0, tokens: 0 } : fn(name));
   const wrapper = stack(client, verbs, work, { unmerged });

@@ -5,8 +5,8 @@ import { startProxy } from './proxy.js';
 import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, startServer } from './server.js';
 
 /** Starts a server and a client `rs`, with functions that read what the server holds. */
-export async function startClient(t, options) {
-  const server = await startServer(t, options);
+export async function startClient(t) {
+  const server = await startServer(t);
   const rs = server.client();
   const runId = await rs.runId();
   const run = rs.scope(runId);

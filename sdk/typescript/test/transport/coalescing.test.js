@@ -115,27 +115,16 @@ describe('concurrent writes', { concurrency: true }, () => {
 });
 
 describe('idempotency keys', { concurrency: true }, () => {
-  async function createRuns(t, featureLevel) {
-    const server = await startServer(t, { featureLevel });
+  it('are acknowledged in batches', async (t) => {
+    const server = await startServer(t);
     const proxy = await startProxy(t, server.url);
     const rs = server.client({ endpoints: proxy.url });
     await Promise.all(Array.from({ length: 300 }, () => rs.scopes.create()));
     await rs.scopes.create();
-    return { server, proxy };
-  }
-
-  it('are acknowledged in batches', async (t) => {
-    const { proxy } = await createRuns(t);
     const { body } = await eventually(() => proxy.requests.find(({ path }) => path.endsWith('/acknowledge')));
     const used = proxy.requests.flatMap((request) => JSON.parse(request.body).operations ?? []);
     const acknowledged = new Set(JSON.parse(body).keys);
     const keys = new Set(used.map(({ idempotencyKey }) => idempotencyKey)); // a slow batch is sent again
     assert.equal([...keys].filter((key) => acknowledged.has(key)).length, 256);
-  });
-
-  it('are not acknowledged at feature level 1', async (t) => {
-    const { server, proxy } = await createRuns(t, 1);
-    assert.ok(!proxy.requests.some(({ path, body }) => (path + body).includes('acknowledge')));
-    assert.deepEqual(server.warnings, []);
   });
 });

@@ -71,11 +71,4 @@ describe('the write limit', () => {
     transport.close();
     await assert.rejects(waiting, { message: /client is closed/, outcomeUnknown: false });
   });
-
-  it('is not bypassed by first calls, which share one request for the feature level', async (t) => {
-    const node = await startNode(t);
-    const transport = transportTo(t, [node]);
-    await Promise.all([transport.featureLevel(), transport.featureLevel()]);
-    assert.equal(node.requests.length, 1);
-  });
 });

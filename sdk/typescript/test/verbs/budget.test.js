@@ -20,159 +20,148 @@ async function exhaust(call) {
   return Infinity;
 }
 
-for (const featureLevel of ['highest', 1]) {
-  describe(`budget: the charge of a call at feature level ${featureLevel}`, { concurrency: true }, () => {
-    const reporting = (amounts, end) => () => (amounts.forEach((amount) => reportCost(amount)), end());
-    const respond = (usd) => () => ({ usd });
-    const throwing = (error) => () => Promise.reject(error);
-    class APIUserAbortError extends Error {}
+describe('budget: the charge of a call', { concurrency: true }, () => {
+  const reporting = (amounts, end) => () => (amounts.forEach((amount) => reportCost(amount)), end());
+  const respond = (usd) => () => ({ usd });
+  const throwing = (error) => () => Promise.reject(error);
+  class APIUserAbortError extends Error {}
 
-    // The outcome, the options, the function, the charge, and what the call throws.
-    for (const [outcome, options, fn, charge, error] of [
-      ['a result: its cost', priced, respond(0.31), 0.31],
-      ['a result with an async cost function: its cost', { ...flat, cost: async () => '0.07' }, respond(), 0.07],
-      ['a free result: nothing', priced, respond(0), 0],
-      ['a cost with floating-point error: the exact cost', priced, respond(0.1 + 0.2), 0.3],
-      ['a cost above the reservation: its cost', priced, respond(3n), 3],
-      ['a result without a cost function: the reservation', flat, respond(), 0.4],
-      ['reports without a cost function: their sum', flat, reporting([0.01, '0.02'], respond()), 0.03],
-      ['a report of 0: nothing', flat, reporting([0], respond()), 0],
-      ['a report below the cost: the cost', priced, reporting([0.1], respond(0.31)), 0.31],
-      ['a report above the cost: the report', priced, reporting([0.5], respond(0.31)), 0.5],
-      ['a cost function that throws: the reservation', priced, () => null, 0.4, /ConfigError: the cost function/],
-      ...[undefined, NaN, -1, '$1'].map((usd) => [
-        `a cost of ${usd}: the reservation`,
-        priced,
-        respond(usd),
-        0.4,
-        /ConfigError: cost/,
-      ]),
-      ['an error: nothing', priced, throwing(new TypeError('fetch failed')), 0, TypeError],
-      ['a thrown undefined: nothing', priced, throwing(undefined), 0, (thrown) => thrown === undefined],
-      [
-        'an error after a report: the report',
-        priced,
-        reporting([0.05], throwing(new SyntaxError())),
-        0.05,
-        SyntaxError,
-      ],
-      ['LeaseLostError: the reservation', priced, throwing(new LeaseLostError('lost')), 0.4, LeaseLostError],
-      [
-        'StoppedError after a higher report: the report',
-        priced,
-        reporting([0.7], throwing(new StoppedError('ended'))),
-        0.7,
-        StoppedError,
-      ],
-      [
-        "the function's own signal: the reservation",
-        priced,
-        () => sleep(60_000, 0, { signal: AbortSignal.timeout(1) }),
-        0.4,
-        /AbortError/,
-      ],
-      ["a provider's abort error: the reservation", priced, throwing(new APIUserAbortError()), 0.4, APIUserAbortError],
-      ['a stream: the reservation', priced, () => Readable.from(['token']), 0.4, /ConfigError: .* stream/],
-    ]) {
-      it(outcome, async (t) => {
-        const { rs, server, balance } = await startClient(t, { featureLevel });
-        const call = rs.budget('llm', fn, options)();
-        await (error ? assert.rejects(call, error) : call);
-        assert.deepEqual(await balance(), spent(charge));
-        assert.deepEqual(server.warnings, []);
-      });
-    }
-
-    it('calls that their caller aborts: the reservation, so that they exhaust the budget', async (t) => {
-      const { rs, balance } = await startClient(t, { featureLevel });
-      const calls = await exhaust(() => {
-        const [ask, controller] = [abortable(), new AbortController()];
-        ask.started.then(() => controller.abort());
-        return rs.budget('llm', ask, { reserve: 0.4, limit: 1 })('Why?', { signal: controller.signal });
-      });
-      assert.deepEqual([calls, await balance()], [2, spent(0.8)]);
+  // The outcome, the options, the function, the charge, and what the call throws.
+  for (const [outcome, options, fn, charge, error] of [
+    ['a result: its cost', priced, respond(0.31), 0.31],
+    ['a result with an async cost function: its cost', { ...flat, cost: async () => '0.07' }, respond(), 0.07],
+    ['a free result: nothing', priced, respond(0), 0],
+    ['a cost with floating-point error: the exact cost', priced, respond(0.1 + 0.2), 0.3],
+    ['a cost above the reservation: its cost', priced, respond(3n), 3],
+    ['a result without a cost function: the reservation', flat, respond(), 0.4],
+    ['reports without a cost function: their sum', flat, reporting([0.01, '0.02'], respond()), 0.03],
+    ['a report of 0: nothing', flat, reporting([0], respond()), 0],
+    ['a report below the cost: the cost', priced, reporting([0.1], respond(0.31)), 0.31],
+    ['a report above the cost: the report', priced, reporting([0.5], respond(0.31)), 0.5],
+    ['a cost function that throws: the reservation', priced, () => null, 0.4, /ConfigError: the cost function/],
+    ...[undefined, NaN, -1, '$1'].map((usd) => [
+      `a cost of ${usd}: the reservation`,
+      priced,
+      respond(usd),
+      0.4,
+      /ConfigError: cost/,
+    ]),
+    ['an error: nothing', priced, throwing(new TypeError('fetch failed')), 0, TypeError],
+    ['a thrown undefined: nothing', priced, throwing(undefined), 0, (thrown) => thrown === undefined],
+    ['an error after a report: the report', priced, reporting([0.05], throwing(new SyntaxError())), 0.05, SyntaxError],
+    ['LeaseLostError: the reservation', priced, throwing(new LeaseLostError('lost')), 0.4, LeaseLostError],
+    [
+      'StoppedError after a higher report: the report',
+      priced,
+      reporting([0.7], throwing(new StoppedError('ended'))),
+      0.7,
+      StoppedError,
+    ],
+    [
+      "the function's own signal: the reservation",
+      priced,
+      () => sleep(60_000, 0, { signal: AbortSignal.timeout(1) }),
+      0.4,
+      /AbortError/,
+    ],
+    ["a provider's abort error: the reservation", priced, throwing(new APIUserAbortError()), 0.4, APIUserAbortError],
+    ['a stream: the reservation', priced, () => Readable.from(['token']), 0.4, /ConfigError: .* stream/],
+  ]) {
+    it(outcome, async (t) => {
+      const { rs, server, balance } = await startClient(t);
+      const call = rs.budget('llm', fn, options)();
+      await (error ? assert.rejects(call, error) : call);
+      assert.deepEqual(await balance(), spent(charge));
+      assert.deepEqual(server.warnings, []);
     });
+  }
 
-    it('costs below a cent: exact at level 2, and rounded up with one warning at level 1', async (t) => {
-      const { rs, server, balance } = await startClient(t, { featureLevel });
-      const calls = await exhaust(rs.budget('llm', respond(0.004), { ...priced, reserve: 0.01, limit: 0.1 }));
+  it('calls that their caller aborts: the reservation, so that they exhaust the budget', async (t) => {
+    const { rs, balance } = await startClient(t);
+    const calls = await exhaust(() => {
+      const [ask, controller] = [abortable(), new AbortController()];
+      ask.started.then(() => controller.abort());
+      return rs.budget('llm', ask, { reserve: 0.4, limit: 1 })('Why?', { signal: controller.signal });
+    });
+    assert.deepEqual([calls, await balance()], [2, spent(0.8)]);
+  });
+
+  it('costs below a cent: their exact amounts', async (t) => {
+    const { rs, server, balance } = await startClient(t);
+    const calls = await exhaust(rs.budget('llm', respond(0.004), { ...priced, reserve: 0.01, limit: 0.1 }));
+    assert.deepEqual([calls, await balance(), server.warnings.length], [23, spent(0.092), 0]);
+  });
+
+  it('a cost above the limit: all of it', async (t) => {
+    const { rs, server, balance } = await startClient(t);
+    assert.equal(await exhaust(rs.budget('llm', respond(12.5), priced)), 1);
+    assert.deepEqual(await balance(), spent(12.5));
+    assert.deepEqual(server.warnings, []);
+  });
+
+  it('a result that an inner or outer once cannot store: its cost', async (t) => {
+    const { rs, balance } = await startClient(t);
+    const ask = () => ({ usd: 0.31, at: new Date() });
+    await assert.rejects(rs.budget('llm', rs.once(ask, { name: 'inner' }), priced)(), /Date/);
+    await assert.rejects(rs.once(rs.budget('llm', ask, priced), { name: 'outer' })(), /Date/);
+    assert.deepEqual(await balance(), spent(0.62));
+  });
+
+  it('a result that an inner once already has: nothing', async (t) => {
+    const { rs, balance } = await startClient(t);
+    const ask = rs.budget('llm', rs.once(respond(0.31), { name: 'ask' }), priced);
+    assert.deepEqual([await ask(), await ask(), await balance()], [{ usd: 0.31 }, { usd: 0.31 }, spent(0.31)]);
+  });
+
+  for (const stop of [false, true]) {
+    it(`a result after the reservation expired${stop ? ' and the run stopped' : ''}: its cost`, async (t) => {
+      const { rs, server, balance } = await startClient(t);
+      const ask = gated();
+      const call = rs.budget('llm', ask, priced)();
+      await ask.started;
+      assert.deepEqual(await balance(), { spent: 0, reserved: 0.4 });
+      if (stop) await rs.stop();
+      await server.advance(3700);
+      await eventually(async () => (await balance()).reserved === 0);
+      ask.resolve({ usd: 0.31 });
+      assert.deepEqual([await call, await balance(), server.warnings], [{ usd: 0.31 }, spent(0.31), []]);
+    });
+  }
+
+  it('an error after the run stopped: the reservation, and nothing for later calls', async (t) => {
+    const { rs, balance } = await startClient(t);
+    const work = abortable();
+    const ask = rs.budget('llm', work, priced);
+    const call = assert.rejects(ask(), /socket hang up/);
+    await work.started;
+    await Promise.all([rs.stop(), call]);
+    await assert.rejects(ask(), StoppedError);
+    assert.deepEqual(await balance(), spent(0.4));
+  });
+
+  for (const [path, fault, retries] of [
+    ['/reserve', 'lose-response'],
+    ['/settle', 'lose-response'],
+    ['/settle', 'lose-response', 0],
+    ['/settle', 'reset', 0],
+  ]) {
+    it(`a fault (${fault}) in ${path}${retries === 0 ? ' that outlasts the call' : ''}: its cost, once`, async (t) => {
+      useTimings({ graceMs: HANG_MS });
+      const { server, balance, proxied } = await startClient(t);
+      const { proxy, client } = await proxied({ retries });
+      proxy.fault = nextRequest(path, fault);
+      assert.deepEqual(await client.budget('llm', respond(0.31), priced)(), { usd: 0.31 });
+      await eventually(() => proxy.requests.filter((request) => request.path.endsWith(path)).length === 2);
+      await eventually(async () => (await balance()).reserved === 0);
+      await client.close();
+      assert.deepEqual(await balance(), spent(0.31));
       assert.deepEqual(
-        [calls, await balance(), server.warnings.length],
-        featureLevel !== 1 ? [23, spent(0.092), 0] : [10, spent(0.1), 1],
+        server.warnings.map((warning) => /0\.31 USD, retrying/.test(warning)),
+        retries === 0 ? [true] : [],
       );
     });
-
-    it('a cost above the limit: in full at level 2, and up to the limit with a warning at level 1', async (t) => {
-      const { rs, server, balance } = await startClient(t, { featureLevel });
-      assert.equal(await exhaust(rs.budget('llm', respond(12.5), priced)), 1);
-      assert.deepEqual(await balance(), spent(featureLevel !== 1 ? 12.5 : 10));
-      assert.match(server.warnings.join(), featureLevel !== 1 ? /^$/ : /2\.50? of a cost of 12\.5 was not charged/);
-    });
-
-    it('a result that an inner or outer once cannot store: its cost', async (t) => {
-      const { rs, balance } = await startClient(t, { featureLevel });
-      const ask = () => ({ usd: 0.31, at: new Date() });
-      await assert.rejects(rs.budget('llm', rs.once(ask, { name: 'inner' }), priced)(), /Date/);
-      await assert.rejects(rs.once(rs.budget('llm', ask, priced), { name: 'outer' })(), /Date/);
-      assert.deepEqual(await balance(), spent(0.62));
-    });
-
-    it('a result that an inner once already has: nothing', async (t) => {
-      const { rs, balance } = await startClient(t, { featureLevel });
-      const ask = rs.budget('llm', rs.once(respond(0.31), { name: 'ask' }), priced);
-      assert.deepEqual([await ask(), await ask(), await balance()], [{ usd: 0.31 }, { usd: 0.31 }, spent(0.31)]);
-    });
-
-    for (const stop of [false, true]) {
-      it(`a result after the reservation expired${stop ? ' and the run stopped' : ''}: its cost`, async (t) => {
-        const { rs, server, balance } = await startClient(t, { featureLevel });
-        const ask = gated();
-        const call = rs.budget('llm', ask, priced)();
-        await ask.started;
-        assert.deepEqual(await balance(), { spent: 0, reserved: 0.4 });
-        if (stop) await rs.stop();
-        await server.advance(3700);
-        await eventually(async () => (await balance()).reserved === 0);
-        ask.resolve({ usd: 0.31 });
-        assert.deepEqual([await call, await balance(), server.warnings], [{ usd: 0.31 }, spent(0.31), []]);
-      });
-    }
-
-    it('an error after the run stopped: the reservation, and nothing for later calls', async (t) => {
-      const { rs, balance } = await startClient(t, { featureLevel });
-      const work = abortable();
-      const ask = rs.budget('llm', work, priced);
-      const call = assert.rejects(ask(), /socket hang up/);
-      await work.started;
-      await Promise.all([rs.stop(), call]);
-      await assert.rejects(ask(), StoppedError);
-      assert.deepEqual(await balance(), spent(0.4));
-    });
-
-    for (const [path, fault, retries] of [
-      ['/reserve', 'lose-response'],
-      ['/settle', 'lose-response'],
-      ['/settle', 'lose-response', 0],
-      ['/settle', 'reset', 0],
-    ]) {
-      it(`a fault (${fault}) in ${path}${retries === 0 ? ' that outlasts the call' : ''}: its cost, once`, async (t) => {
-        useTimings({ graceMs: HANG_MS });
-        const { server, balance, proxied } = await startClient(t, { featureLevel });
-        const { proxy, client } = await proxied({ retries });
-        proxy.fault = nextRequest(path, fault);
-        assert.deepEqual(await client.budget('llm', respond(0.31), priced)(), { usd: 0.31 });
-        await eventually(() => proxy.requests.filter((request) => request.path.endsWith(path)).length === 2);
-        await eventually(async () => (await balance()).reserved === 0);
-        await client.close();
-        assert.deepEqual(await balance(), spent(0.31));
-        assert.deepEqual(
-          server.warnings.map((warning) => /0\.31 USD, retrying/.test(warning)),
-          retries === 0 ? [true] : [],
-        );
-      });
-    }
-  });
-}
+  }
+});
 
 describe('budget', { concurrency: true }, () => {
   it('starts only the concurrent calls that the limit covers', async (t) => {

@@ -94,18 +94,6 @@ describe('an update', () => {
     );
     assert.equal(warned("queue 'pages' was updated to { slots: null, budget: null }"), 1);
   });
-
-  it('needs feature level 2, unless nothing changes', async (t) => {
-    const { rs } = await startClient(t, { featureLevel: 1 });
-    for (let call = 0; call < 2; call++) await rs.setup({ ...settings(5), queues: { pages: {} }, update: true });
-    for (const call of [
-      () => rs.setup({ ...settings(6), update: true }),
-      () => rs.pools.delete('browser'),
-      () => rs.mailboxes.pause('pages'),
-    ]) {
-      await assert.rejects(call, { name: 'ConfigError', message: /runstate cluster feature-level 2/ });
-    }
-  });
 });
 
 describe('a deleted resource', () => {

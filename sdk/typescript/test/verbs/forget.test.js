@@ -35,11 +35,6 @@ describe('forget', () => {
     await agent.ask();
     assert.equal(await agent.ask.forget.call(agent), true);
   });
-
-  it('needs feature level 2', async (t) => {
-    const { rs } = await startClient(t, { featureLevel: 1 });
-    await assert.rejects(rs.once(() => 1, { name: 'one' }).forget(), /runstate cluster feature-level 2/);
-  });
 });
 
 describe('once does not rerun, until forget is called, work that', () => {

@@ -175,14 +175,8 @@ describe('budget with timeout or onExpiry', { concurrency: true }, () => {
   }
 });
 
-it('rejects invalid options, and explains that the options need feature level 2', async (t) => {
-  const { rs } = await startClient(t, { featureLevel: 1 });
+it('rejects invalid options', async (t) => {
+  const { rs } = await startClient(t);
   assert.throws(() => rs.limit('tokens', Number, { cost: 5 }), /ConfigError: cost: must be a function/);
   assert.throws(() => rs.budget('llm', Number, { reserve: 1, onExpiry: 'bill' }), /ConfigError: onExpiry/);
-  for (const call of [
-    rs.limit('tokens', assert.fail, { ...daily, cost: Number }),
-    rs.budget('llm', assert.fail, { reserve: 1, limit: 5, timeout: 5 }),
-  ]) {
-    await assert.rejects(call(), /ConfigError: .*runstate cluster feature-level 2/);
-  }
 });

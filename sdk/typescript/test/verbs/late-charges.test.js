@@ -14,8 +14,8 @@ const on = (pattern, fault) => (request) => (pattern.test(request.path) ? fault 
 
 describe('a late charge', { concurrency: true }, () => {
   /** Makes a call that costs 3, and returns while `fault` applies. `before` runs during the call. */
-  async function call(t, { featureLevel, options, fault, before }) {
-    const started = await startClient(t, { featureLevel });
+  async function call(t, { options, fault, before }) {
+    const started = await startClient(t);
     const [{ proxy, client }, work] = [await started.proxied({ retries: 0 }), gated()];
     const running = client.budget('llm', work, { ...priced, ...options })();
     await work.started;
@@ -43,17 +43,15 @@ describe('a late charge', { concurrency: true }, () => {
     assert.match(server.warnings.join(), /failed to settle .* and charge 3 to budget 'llm': /);
   });
 
-  for (const [featureLevel, path, fault] of [
-    [2, /reserve$/, rejection(507, 'RESOURCE_EXHAUSTED')],
-    [2, /reserve$/, rejection(429, 'OPERATIONS_EXHAUSTED')],
-    [3, /settle$/, rejection(429, 'SERVICE_RATE_LIMITED')],
-    [3, /charge$/, rejection(403, 'SPACE_SUSPENDED')],
-    [3, /charge$/, 'lose-response'],
+  for (const [path, fault] of [
+    [/settle$/, rejection(429, 'SERVICE_RATE_LIMITED')],
+    [/charge$/, rejection(403, 'SPACE_SUSPENDED')],
+    [/charge$/, 'lose-response'],
   ]) {
-    it(`is retried at level ${featureLevel} after ${fault.body ?? fault}`, async (t) => {
+    it(`is retried after ${fault.body ?? fault}`, async (t) => {
       useTimings({ graceMs: HANG_MS });
       const before = outlastReservation;
-      const { balance, server, proxy, client } = await call(t, { featureLevel, fault: on(path, fault), before });
+      const { balance, server, proxy, client } = await call(t, { fault: on(path, fault), before });
       assert.match(server.warnings.join(), /failed to charge 3 USD, retrying/);
       proxy.fault = () => undefined;
       await client.close();

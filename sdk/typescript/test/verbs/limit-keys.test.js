@@ -49,18 +49,4 @@ describe('keys of limits and pools', { concurrency: true }, () => {
       await assert.rejects(rs.limit('search', assert.fail, { key: () => key })(), /ConfigError: key: must be/);
     }
   });
-
-  it('needs feature level 2', async (t) => {
-    const { rs, run } = await startClient(t, { featureLevel: 1 });
-    const key = 'acme';
-    for (const call of [
-      rs.limit('search', assert.fail, { ...daily, key }),
-      rs.slots('hosts', assert.fail, { max: 1, key }),
-      () => run.quota('search').status({ key }),
-      () => run.pool('hosts').status({ key }),
-      () => run.pool('hosts').acquire({ key }),
-    ]) {
-      await assert.rejects(call(), /ConfigError: the key option .*runstate cluster feature-level 2/);
-    }
-  });
 });

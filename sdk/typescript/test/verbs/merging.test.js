@@ -32,15 +32,6 @@ describe('a merged stack', { concurrency: true }, () => {
     assert.equal((await run.quota('search').status()).remaining, 99);
   });
 
-  it('sends each request by itself at feature level 1', async (t) => {
-    const { wrapper, proxy } = await startStack(t, FOUR, () => RESULT, { featureLevel: 1 });
-    assert.deepEqual(await wrapper('returns'), RESULT);
-    assert.deepEqual(
-      operations(proxy).filter((route) => route.includes('/calls/')),
-      [],
-    );
-  });
-
   it('waits for a slot with only the outer resources, and then merges the inner ones', async (t) => {
     const { rs, client, proxy, holds, balance } = await startStack(t, FOUR, assert.fail);
     const work = gated();

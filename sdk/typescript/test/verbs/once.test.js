@@ -207,143 +207,155 @@ describe('once: invalid input', { concurrency: true }, () => {
   });
 });
 
-for (const featureLevel of ['highest', 1]) {
-  describe(`once: failures at feature level ${featureLevel}`, { concurrency: true }, () => {
-    it('throws the error of the function until the attempts are used, and then OnceFailedError', async (t) => {
-      const { rs } = await startClient(t, { featureLevel });
-      const [error, attempts] = [new TypeError('fetch failed'), []];
-      const research = rs.once(
-        () => {
-          attempts.push(context().attempt);
-          throw error;
-        },
-        { name },
-      );
-      const failed = { name: 'OnceFailedError', message: 'TypeError: fetch failed', attempts: 3 };
-      await assert.rejects(research('acme'), (thrown) => thrown === error);
-      await assert.rejects(research('acme'), (thrown) => thrown === error);
-      await assert.rejects(research('acme'), { ...failed, cause: error });
-      await assert.rejects(research('acme'), failed);
-      assert.deepEqual(attempts, [1, 2, 3]);
-    });
+describe('once: failures', { concurrency: true }, () => {
+  it('throws the error of the function until the attempts are used, and then OnceFailedError', async (t) => {
+    const { rs } = await startClient(t);
+    const [error, attempts] = [new TypeError('fetch failed'), []];
+    const research = rs.once(
+      () => {
+        attempts.push(context().attempt);
+        throw error;
+      },
+      { name },
+    );
+    const failed = { name: 'OnceFailedError', message: 'TypeError: fetch failed', attempts: 3 };
+    await assert.rejects(research('acme'), (thrown) => thrown === error);
+    await assert.rejects(research('acme'), (thrown) => thrown === error);
+    await assert.rejects(research('acme'), { ...failed, cause: error });
+    await assert.rejects(research('acme'), failed);
+    assert.deepEqual(attempts, [1, 2, 3]);
+  });
 
-    it('records thrown values that are not errors', async (t) => {
-      const { rs, server } = await startClient(t, { featureLevel });
-      const values = [undefined, null, '', 429n, Symbol('busy'), Object.create(null), `\ud83d${'😀'.repeat(5000)}`];
-      const research = rs.once((index) => Promise.reject(values[index]), { name, attempts: 2 });
-      await Promise.all(
-        values.map(async (value, index) => {
-          await assert.rejects(research(index), (thrown) => thrown === value);
-          await assert.rejects(research(index), OnceFailedError);
-        }),
-      );
-      assert.deepEqual(server.warnings, []);
-    });
-
-    it('fails permanently for a result that cannot be stored', async (t) => {
-      const { rs, held } = await startClient(t, { featureLevel });
-      const cases = [
-        ...Object.entries(NOT_JSON).map(([what, value]) => [{ value }, 'ConfigError', `result\\.value is .*${what}`]),
-        ['😀'.slice(0, 1), 'ConfigError', 'surrogate'],
-        ['é'.repeat(32_768), 'ResultTooLargeError', '65538 bytes'],
-        [
-          {
-            get body() {
-              throw new TypeError('already read');
-            },
-          },
-          'ConfigError',
-          'already read',
-        ],
-      ];
-      const research = rs.once((index) => cases[index][0], { name });
-      await Promise.all(
-        cases.map(async ([, errorName, pattern], index) => {
-          const message = new RegExp(pattern);
-          await assert.rejects(research(index), { name: errorName, message });
-          await assert.rejects(research(index), { name: 'OnceFailedError', message, attempts: 1 });
-        }),
-      );
-      assert.equal((await held()).keys, 0);
-    });
-
-    it('uses no attempt when an inner budget, limit or pool rejects the call', async (t) => {
-      const { rs, run } = await startClient(t, { featureLevel });
-      await rs.setup({ budgets: { llm: { limit: 1 } }, slots: { browser: { max: 1 } } });
-      const fail = () => Promise.reject(new Error(`attempt ${context().attempt}`));
-      const inner = rs.budget('llm', rs.slots('browser', rs.limit('search', fail), { timeout: 0 }), { reserve: 0.6 });
-      const research = rs.once(inner, { name, attempts: 2 });
-      const [money, slot] = [await run.budget('llm').reserve({ amount: '0.60' }), await run.pool('browser').acquire()];
-      for (let n = 0; n < 3; n++) await assert.rejects(research('acme'), { name: 'BudgetExceededError' });
-      await money.void({ usageKey: 'not needed' });
-      await assert.rejects(research('acme'), { name: 'TimeoutError' });
-      await slot.release();
-      await assert.rejects(research('acme'), { name: 'NotFoundError' });
-      await rs.setup({ limits: { search: { max: 9, per: 'hour' } } });
-      await assert.rejects(research('acme'), { name: 'Error', message: 'attempt 1' });
-      for (let n = 0; n < 2; n++) {
-        await assert.rejects(research('acme'), { name: 'OnceFailedError', message: 'Error: attempt 2', attempts: 2 });
-      }
-    });
-
-    it('uses an attempt when the body lets BudgetExceededError escape', async (t) => {
-      const { rs } = await startClient(t, { featureLevel });
-      const ask = rs.budget('llm', assert.fail, { reserve: 2, limit: 1 });
-      const research = rs.once(() => ask(), { name, attempts: 1 });
-      await assert.rejects(research(), { name: 'OnceFailedError', message: /BudgetExceededError/ });
-    });
-
-    it('hands the key to a waiting caller when the function fails', async (t) => {
-      const { rs, proxied } = await startClient(t, { featureLevel });
-      const [work, { proxy, client }] = [gated(), await proxied()];
-      const first = assert.rejects(rs.once(work, { name })('acme'), /rate limited/);
-      await work.started;
-      const second = client.once(() => context().attempt, { name })('acme');
-      await requested(proxy, /waitMs/);
-      work.reject(new Error('rate limited'));
-      assert.deepEqual(await Promise.all([first, second]), [undefined, 2]);
-    });
-
-    for (const nested of [false, true]) {
-      it(`uses no attempt when ${nested ? 'an enclosing call' : 'the call'} is aborted while running`, async (t) => {
-        const { rs } = await startClient(t, { featureLevel });
-        const [work, controller] = [abortable(), new AbortController()];
-        const research = rs.once(work, { name, attempts: 1 });
-        const caller = nested ? rs.slots('browser', (company) => research(company), { max: 1 }) : research;
-        const call = caller('acme', controller.signal);
-        await work.started;
-        controller.abort();
-        await assert.rejects(call, { name: 'Error', message: 'socket hang up' });
-        assert.equal(await rs.once(() => context().attempt, { name, attempts: 1 })('acme'), 1);
-      });
+  it('does not count the releases that a stored key has as failures', async (t) => {
+    const { rs, server } = await startClient(t);
+    const target = { scopeId: await rs.runId(), key: `${name}:acme` };
+    const { token } = await server.http('POST', '/once/acquire', { ...target, holder: 'earlier' });
+    const error = 'refused [attempts that never started: 1]';
+    await server.http('POST', '/once/fail', { ...target, token, error, maxAttempts: 1_000_000 });
+    const fail = () => Promise.reject(new Error(`attempt ${context().attempt}`));
+    const research = rs.once(fail, { name, key: String, attempts: 2 });
+    await assert.rejects(research('acme'), { name: 'Error', message: 'attempt 1' });
+    for (let n = 0; n < 2; n++) {
+      await assert.rejects(research('acme'), { name: 'OnceFailedError', message: 'Error: attempt 2', attempts: 2 });
     }
+  });
 
-    it('lets another caller take over an expired lease, and rejects the late result', async (t) => {
-      const { rs, server } = await startClient(t, { featureLevel });
-      const work = gated();
-      const first = rs.once(work, { name, attempts: 1 })('acme');
+  it('records thrown values that are not errors', async (t) => {
+    const { rs, server } = await startClient(t);
+    const values = [undefined, null, '', 429n, Symbol('busy'), Object.create(null), `\ud83d${'😀'.repeat(5000)}`];
+    const research = rs.once((index) => Promise.reject(values[index]), { name, attempts: 2 });
+    await Promise.all(
+      values.map(async (value, index) => {
+        await assert.rejects(research(index), (thrown) => thrown === value);
+        await assert.rejects(research(index), OnceFailedError);
+      }),
+    );
+    assert.deepEqual(server.warnings, []);
+  });
+
+  it('fails permanently for a result that cannot be stored', async (t) => {
+    const { rs, held } = await startClient(t);
+    const cases = [
+      ...Object.entries(NOT_JSON).map(([what, value]) => [{ value }, 'ConfigError', `result\\.value is .*${what}`]),
+      ['😀'.slice(0, 1), 'ConfigError', 'surrogate'],
+      ['é'.repeat(32_768), 'ResultTooLargeError', '65538 bytes'],
+      [
+        {
+          get body() {
+            throw new TypeError('already read');
+          },
+        },
+        'ConfigError',
+        'already read',
+      ],
+    ];
+    const research = rs.once((index) => cases[index][0], { name });
+    await Promise.all(
+      cases.map(async ([, errorName, pattern], index) => {
+        const message = new RegExp(pattern);
+        await assert.rejects(research(index), { name: errorName, message });
+        await assert.rejects(research(index), { name: 'OnceFailedError', message, attempts: 1 });
+      }),
+    );
+    assert.equal((await held()).keys, 0);
+  });
+
+  it('uses no attempt when an inner budget, limit or pool rejects the call', async (t) => {
+    const { rs, run } = await startClient(t);
+    await rs.setup({ budgets: { llm: { limit: 1 } }, slots: { browser: { max: 1 } } });
+    const fail = () => Promise.reject(new Error(`attempt ${context().attempt}`));
+    const inner = rs.budget('llm', rs.slots('browser', rs.limit('search', fail), { timeout: 0 }), { reserve: 0.6 });
+    const research = rs.once(inner, { name, attempts: 2 });
+    const [money, slot] = [await run.budget('llm').reserve({ amount: '0.60' }), await run.pool('browser').acquire()];
+    for (let n = 0; n < 3; n++) await assert.rejects(research('acme'), { name: 'BudgetExceededError' });
+    await money.void({ usageKey: 'not needed' });
+    await assert.rejects(research('acme'), { name: 'TimeoutError' });
+    await slot.release();
+    await assert.rejects(research('acme'), { name: 'NotFoundError' });
+    await rs.setup({ limits: { search: { max: 9, per: 'hour' } } });
+    await assert.rejects(research('acme'), { name: 'Error', message: 'attempt 1' });
+    for (let n = 0; n < 2; n++) {
+      await assert.rejects(research('acme'), { name: 'OnceFailedError', message: 'Error: attempt 2', attempts: 2 });
+    }
+  });
+
+  it('uses an attempt when the body lets BudgetExceededError escape', async (t) => {
+    const { rs } = await startClient(t);
+    const ask = rs.budget('llm', assert.fail, { reserve: 2, limit: 1 });
+    const research = rs.once(() => ask(), { name, attempts: 1 });
+    await assert.rejects(research(), { name: 'OnceFailedError', message: /BudgetExceededError/ });
+  });
+
+  it('hands the key to a waiting caller when the function fails', async (t) => {
+    const { rs, proxied } = await startClient(t);
+    const [work, { proxy, client }] = [gated(), await proxied()];
+    const first = assert.rejects(rs.once(work, { name })('acme'), /rate limited/);
+    await work.started;
+    const second = client.once(() => context().attempt, { name })('acme');
+    await requested(proxy, /waitMs/);
+    work.reject(new Error('rate limited'));
+    assert.deepEqual(await Promise.all([first, second]), [undefined, 2]);
+  });
+
+  for (const nested of [false, true]) {
+    it(`uses no attempt when ${nested ? 'an enclosing call' : 'the call'} is aborted while running`, async (t) => {
+      const { rs } = await startClient(t);
+      const [work, controller] = [abortable(), new AbortController()];
+      const research = rs.once(work, { name, attempts: 1 });
+      const caller = nested ? rs.slots('browser', (company) => research(company), { max: 1 }) : research;
+      const call = caller('acme', controller.signal);
       await work.started;
-      await server.advance(31);
-      const research = server.client().once(() => `attempt ${context().attempt}`, { name, attempts: 1 });
-      assert.equal(await research('acme'), 'attempt 1');
-      work.resolve('late');
-      await assert.rejects(first, { name: 'LeaseLostError' });
-      assert.equal(await research('acme'), 'attempt 1');
-    });
-
-    it('releases a key whose caller aborted before the response arrived', async (t) => {
-      const { rs, holds, proxied } = await startClient(t, { featureLevel });
-      const [{ proxy, client }, controller] = [await proxied(), new AbortController()];
-      proxy.fault = nextRequest('/once/acquire', 'hold-response');
-      const call = client.once(assert.fail, { name, attempts: 1 })('acme', controller.signal);
-      await holds({ keys: 1 });
       controller.abort();
-      await assert.rejects(call, { name: 'AbortError' });
-      await holds();
+      await assert.rejects(call, { name: 'Error', message: 'socket hang up' });
       assert.equal(await rs.once(() => context().attempt, { name, attempts: 1 })('acme'), 1);
     });
+  }
+
+  it('lets another caller take over an expired lease, and rejects the late result', async (t) => {
+    const { rs, server } = await startClient(t);
+    const work = gated();
+    const first = rs.once(work, { name, attempts: 1 })('acme');
+    await work.started;
+    await server.advance(31);
+    const research = server.client().once(() => `attempt ${context().attempt}`, { name, attempts: 1 });
+    assert.equal(await research('acme'), 'attempt 1');
+    work.resolve('late');
+    await assert.rejects(first, { name: 'LeaseLostError' });
+    assert.equal(await research('acme'), 'attempt 1');
   });
-}
+
+  it('releases a key whose caller aborted before the response arrived', async (t) => {
+    const { rs, holds, proxied } = await startClient(t);
+    const [{ proxy, client }, controller] = [await proxied(), new AbortController()];
+    proxy.fault = nextRequest('/once/acquire', 'hold-response');
+    const call = client.once(assert.fail, { name, attempts: 1 })('acme', controller.signal);
+    await holds({ keys: 1 });
+    controller.abort();
+    await assert.rejects(call, { name: 'AbortError' });
+    await holds();
+    assert.equal(await rs.once(() => context().attempt, { name, attempts: 1 })('acme'), 1);
+  });
+});
 
 describe('once: faults and the end of the run', { concurrency: true }, () => {
   for (const path of ['/once/acquire', '/once/complete', '/once/fail']) {

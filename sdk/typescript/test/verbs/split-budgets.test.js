@@ -59,13 +59,6 @@ describe('a budget with per, by or warnAt', () => {
     assert.equal((await rs.budgets.spending('plan')).total, '0.00');
   });
 
-  it('needs feature level 3 only to be split', async (t) => {
-    const { rs } = await startClient(t, { featureLevel: 2 });
-    await rs.setup({ budgets: { llm: { limit: 1, per: 'day', warnAt: 1 } } });
-    await assert.rejects(rs.budget('x', ok, { reserve: 1, limit: 1, per: 'run' })(), /'x' needs feature level 3/);
-    await assert.rejects(rs.budgets.ensure('x', { limit: 1, by: 'customer' }), /'x' needs feature level 3/);
-  });
-
   it('explains a conflict in these options, and updates those that can change', async (t) => {
     const { rs } = await startSplit(t);
     const setup = (name, options, update) => rs.setup({ budgets: { [name]: options }, update });
