@@ -179,7 +179,7 @@ def test_both_languages_declare_and_serve_a_queue_with_requirements(server, rs, 
     run = rs.scope(rs.run_id())
     assert run.quota("search").status()["consumed"] == 4
     eventually(
-        lambda: Decimal(run.budget("llm").status()["spent"]) == Decimal(spent),
+        lambda: Decimal(run.budget("llm").status()["spent"]) == Decimal("0.0008"),
         within_seconds=HANG_SECONDS,
         what=lambda: f"two charges: {run.budget('llm').status()}",
     )

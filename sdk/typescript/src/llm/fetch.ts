@@ -55,7 +55,7 @@ export interface FetchSettings {
   isInstrumented?: boolean;
   /** Whether a request must be charged or refused, as under `instrument({ strict: true })`. */
   refusesMissed?: boolean;
-  /** Whether the requests go to a server whose calls a history before format 4 lacks. */
+  /** Whether the requests go to one of the further servers, whose calls some histories lack. */
   isFurther?: boolean;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;

@@ -25,6 +25,8 @@ export const VARIABLES = [
   'OPENAI_BASE_URL',
   'OPENAI_API_BASE',
 ];
+// The further servers are metered like those above. They are listed apart, because a history that began before format 4
+// has no records of the calls to them.
 const FURTHER_HOSTS = [
   /^([\w-]+\.cognitiveservices\.azure\.com|mtls-\w+\.api\.openai\.com)$/,
   /^(claude|aiplatform\.\w+\.rep)\.googleapis\.com$/,
@@ -52,7 +54,7 @@ export function checkUrl(url: unknown, what: string): string {
   );
 }
 
-/** Like `Coverage.pathsOn`, for the further servers. */
+/** Like `Coverage.pathsOn`, for the further servers. They go to the meter that names no server. */
 export function furtherPathsOn(url: URL): string[] {
   return FURTHER_HOSTS.some((host) => host.test(url.hostname)) ? ['/'] : pathsOn(url, basesIn(FURTHER_VARIABLES));
 }

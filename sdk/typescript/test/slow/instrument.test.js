@@ -13,7 +13,7 @@ import { addFetchInstrumentationHandler } from '@sentry/core';
 import OpenAI from 'openai';
 import { BudgetExceededError, Meter, receive, refusalOf } from 'runstate-cluster-sdk';
 import { isForeignCall, isModelCall } from '../../dist/llm/requests.js';
-import { Coverage, FURTHER_VARIABLES, isFurtherServer, VARIABLES } from '../../dist/llm/servers.js';
+import { Coverage, FURTHER_VARIABLES, furtherPathsOn, VARIABLES } from '../../dist/llm/servers.js';
 import { STUCK, test } from '../durable/scene.js';
 import { cases } from '../support/fixtures.js';
 import { recordSpans } from '../support/tracing.js';
@@ -412,7 +412,7 @@ it('knows the servers and the model calls of the fixture', () => {
   assert.deepEqual([...providers, ...cases('llm_servers', 'others')].filter(isCovered), providers);
   assert.deepEqual(VARIABLES, cases('llm_servers', 'variables'));
   const further = cases('llm_servers', 'further');
-  const isFurther = (host) => isFurtherServer(new URL(`https://${host}`));
+  const isFurther = (host) => furtherPathsOn(new URL(`https://${host}`)).length > 0;
   assert.deepEqual([...providers, ...further, ...cases('llm_servers', 'others')].filter(isFurther), further);
   assert.deepEqual(FURTHER_VARIABLES, cases('llm_servers', 'furtherVariables'));
   for (const { path, body, callsModel, isForeign = false } of cases('llm_servers', 'requests')) {

@@ -120,7 +120,7 @@ const SETTINGS = {
       process.env.ANTHROPIC_FOUNDRY_BASE_URL = origin;
       meter.instrument();
     },
-    ['/v2/messages', '/api/chat'],
+    FREE,
   ],
 };
 
