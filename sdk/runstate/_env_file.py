@@ -5,7 +5,6 @@ The file also holds the operator key. Only the variables in `_VARIABLES` are rea
 
 from __future__ import annotations
 
-import codecs
 import re
 import shlex
 from pathlib import Path
@@ -29,19 +28,15 @@ def read(path: Path | None = None, also: tuple[str, ...] = ()) -> dict[str, str]
     """Return the client's variables and those in `also`, or {} if there is no file. Raises ConfigError."""
     path = path or PATH
     try:
-        data = path.read_bytes()
-        text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+        text = path.read_text("utf-8-sig")
     except (FileNotFoundError, NotADirectoryError):
         return {}
-    except (OSError, UnicodeDecodeError) as error:
-        cause = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
+    except UnicodeDecodeError:
+        raise ConfigError(f"failed to read {path}: it is not UTF-8 text. Save it as UTF-8.") from None
+    except OSError as error:
         raise ConfigError(
-            f"failed to read {path}: {cause}. Fix the file, or export the variables that `runstate up` prints."
+            f"failed to read {path}: {error.strerror}. Fix the file, or export the variables that `runstate up` prints."
         ) from None
-    if "\0" in text:
-        raise ConfigError(
-            f"failed to read {path}: it is UTF-32, or UTF-16 without a byte order mark. Save it as UTF-8."
-        )
     return {name: value for name, value in parse(text).items() if value and name in _VARIABLES + also}
 
 

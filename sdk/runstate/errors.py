@@ -27,8 +27,8 @@
     ├── UnsupportedError                the server does not support the request
     └── InternalError                   the server had an internal error
 
-The aliases and second base classes keep `except` clauses written for runstate-sdk 0.2 and 0.3 working. `runstate.codes`
-maps each server error code to its class.
+The aliases and second base classes let the `except` clauses of a program for runstate-sdk work. `runstate.codes` maps
+each server error code to its class.
 """
 
 from __future__ import annotations
@@ -355,7 +355,7 @@ class TaskFailedError(RunstateError):
         attempts: The number of attempts that the job used.
         traceback: The worker's traceback of the last error, or None.
         cause_code: If a budget refused the job or work that it waited for, the code of that error, such as
-            `INSUFFICIENT_BUDGET`. Otherwise None, as always below feature level 4.
+            `INSUFFICIENT_BUDGET`. Otherwise None.
         budget: The name of that budget, or None.
         key: Its key if it is split: the tag's value or the run's ID. Otherwise None.
     """
@@ -398,7 +398,7 @@ class UnavailableError(RunstateError):
 
 
 class UnsupportedError(RunstateError):
-    """The server does not support this request. It may be older than the client."""
+    """The server does not support this request."""
 
     _code = "METHOD_NOT_ALLOWED"
 
@@ -423,9 +423,6 @@ def is_transient(error: RunstateError) -> bool:
         or isinstance(error, InternalError)
         or (isinstance(error, UnavailableError) and error.status > 0)
     )
-
-
-passes = is_transient  # its name in earlier releases
 
 
 class RecordedFailure(Exception):

@@ -35,10 +35,8 @@ import os
 import subprocess
 import sys
 import threading
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from importlib import metadata
 from itertools import count
 from typing import Any
 
@@ -47,7 +45,7 @@ from runstate._runtime.loop import run_sync
 from runstate._session.session import Session, all_sessions
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
-from runstate.units import Duration, check_count, parse_duration
+from runstate.units import Duration, parse_duration
 from runstate.verbs.durable.fake_failure import failure
 from runstate.verbs.durable.fake_job import EmittedEvent, FakeJob, job
 
@@ -63,9 +61,9 @@ class Server:
         api_key: An API key for that space, with all permissions.
     """
 
-    def __init__(self, host: _ServerProcess, feature_level: int | None = None) -> None:
+    def __init__(self, host: _ServerProcess) -> None:
         self._host = host
-        opened = host.request("open", feature_level=feature_level)
+        opened = host.request("open")
         self._number: int = opened["server"]
         self.url: str = opened["url"]
         self.space_id: str = opened["space_id"]
@@ -143,24 +141,18 @@ class Server:
 
 
 @contextmanager
-def server(*, feature_level: int | None = None) -> Iterator[Server]:
+def server() -> Iterator[Server]:
     """Start an empty server for the duration of a `with` block.
 
     At the end of the block, the server and the clients that it created are closed.
-
-    Args:
-        feature_level: The cluster's feature level, 1 to 8. Defaults to the highest. Use a lower one to imitate a
-            cluster whose level has not been raised after an upgrade.
 
     Yields:
         The `Server`.
 
     Raises:
-        ConfigError: The `runstate-cluster` distribution is not installed, or `feature_level` is invalid.
+        ConfigError: The `runstate-cluster` distribution is not installed.
     """
-    if feature_level is not None:
-        check_count(feature_level, "feature_level", 1, 8)
-    opened = Server(_host(), feature_level)
+    opened = Server(_host())
     try:
         with opened._as_default():
             yield opened
@@ -182,35 +174,12 @@ def _set_environ(values: Mapping[str, str | None]) -> None:
         session.restore(session.options)
 
 
-def _warn_if_sdk_is_overwritten() -> None:
-    """Older server distributions own the same files as the SDK's. Upgrading such a server deletes those files."""
-    installed = _find_installed_sdk("runstate-cluster-sdk")
-    if installed is not None and (not os.path.exists(installed) or _find_installed_sdk("runstate-cluster")):
-        warnings.warn(
-            "an older runstate-cluster overwrote the files of runstate-cluster-sdk, so removing the server, as "
-            "`uv sync --no-dev` does, would leave no SDK. Upgrade runstate-cluster, and then reinstall the SDK with "
-            "`pip install --force-reinstall /path/to/clone/sdk` or `uv sync --reinstall`.",
-            stacklevel=1,
-        )
-
-
-def _find_installed_sdk(name: str) -> str | None:
-    """Return the path at which a distribution installed `runstate/__init__.py`, or None if it did not."""
-    with suppress(metadata.PackageNotFoundError):
-        distribution = metadata.distribution(name)
-        file = "runstate/__init__.py"
-        if f"\n{file}," in f"\n{distribution.read_text('RECORD')}":  # `files` omits deleted files
-            return str(distribution.locate_file(file))
-    return None
-
-
 class _ServerProcess:
     """The subprocess that hosts all test servers. `runstate_api.testing.server` defines its protocol."""
 
     def __init__(self) -> None:
         if sys.platform == "win32":
             raise ConfigError("the test server does not run on Windows; run the tests in WSL (`wsl --install`)")
-        _warn_if_sdk_is_overwritten()
         self.owner = os.getpid()
         self._lock = threading.Lock()
         self._numbers = count(1)

@@ -71,7 +71,6 @@ async def put_by_name(space: Space, kind: str, name: str, settings: Mapping[str,
     Raises:
         NotFoundError: The resource does not exist, and no settings were given.
         ConflictError: It exists with other settings, which `details["differs"]` lists.
-        ConfigError: The settings split a budget, and the cluster is below feature level 3.
     """
     if settings.get("resetEvery") == "NEVER":
         settings = {**settings, "perRun": False}  # a budget per run never resets either, but is another cap
@@ -130,7 +129,7 @@ class ResourceRef:
     async def path(self, space: Space) -> str:
         """Return the path relative to the space. Requests add the key to it as a field or query parameter.
 
-        Raises NotFoundError, or ConfigError if the cluster does not support keys.
+        Raises NotFoundError.
         """
         id_ = self.id if self.name is None or self.id else (await get_by_name(space, self.kind, self.name))["id"]
         return f"/{self.kind}/{quote_segment(str(id_))}"

@@ -1,8 +1,7 @@
 """Acquire, wait for and release `once` keys, for the decorator and the MCP server. For the private loop only.
 
-Feature level 1 cannot release a key, so a key whose work never started is reported as a non-final failure. Letting its
-lease expire would delay waiters, and `maxLapses` expiries fail a key permanently. The number of such failures is
-appended to the key's last error, and callers subtract it from the attempt count.
+The last error of a stored key may end with a count of attempts that never started. The cluster counts those as
+failures, so callers subtract them, and a further failure carries the count on.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ ATTEMPTS_MAX = 1_000_000  # the most that the cluster accepts
 Body = Mapping[str, Any]  # a `target` is the body that names a key: `scopeId` and `key`
 
 _UNSTARTED = re.compile(r" \[attempts that never started: (\d{1,7})\]\Z")
-_ABANDONED = "the caller stopped before it started the work"
 
 
 async def acquire(
@@ -51,7 +49,7 @@ async def acquire(
 
     async def undo(reply: Reply) -> None:
         if reply.body["state"] == "ACQUIRED":
-            await HeldKey(space, target, label, lease_seconds, reply.body, reply.sent_at).release(_ABANDONED)
+            await HeldKey(space, target, label, lease_seconds, reply.body, reply.sent_at).release()
 
     while True:
         reply = await create_or_undo(space, "/once/acquire", body, undo)
@@ -65,7 +63,7 @@ async def acquire(
         except LeaseLostError:  # the lease expired in transit, and another caller may hold the key
             continue
         except BaseException:
-            private_loop().spawn(held.release(_ABANDONED))
+            private_loop().spawn(held.release())
             raise
 
 
@@ -107,7 +105,7 @@ class HeldKey:
         self.lease.grace_seconds = outage_grace(space)
 
     async def read_last_error(self) -> None:
-        """Fetch the last error. Any feature level needs its count, because the key may date from level 1."""
+        """Fetch the last error, and its count of attempts that never started."""
         if self.attempts:
             state = (await self.space.request("GET", "/once", query=self._target)).body
             self.last_error, self.unstarted = parse_last_error(state)
@@ -125,13 +123,13 @@ class HeldKey:
     async def _send(self, action: str, fields: Body) -> Body:
         return await send_end(self.space, f"{action}Once", f"/once/{action}", {**self.lease.body, **fields})
 
-    async def fail(self, error: str, attempts: int, *, started: bool = True) -> Body:
+    async def fail(self, error: str, attempts: int) -> Body:
         """Record a failure. It is final if `attempts` attempts have started."""
-        unstarted = self.unstarted if started else self.unstarted + 1
-        note = f" [attempts that never started: {unstarted}]" if unstarted else ""
-        return await self.finish("fail", error=error + note, maxAttempts=min(attempts + unstarted, ATTEMPTS_MAX))
+        note = f" [attempts that never started: {self.unstarted}]" if self.unstarted else ""
+        limit = min(attempts + self.unstarted, ATTEMPTS_MAX)
+        return await self.finish("fail", error=error + note, maxAttempts=limit)
 
-    async def release(self, reason: str) -> None:
+    async def release(self) -> None:
         """Hand the key to the next caller without using an attempt. Failures are retried in the background."""
 
         async def send() -> None:

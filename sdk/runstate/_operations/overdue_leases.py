@@ -20,10 +20,7 @@ class DefaultTimeout(int):
 
 
 def is_overdue(holder: Mapping[str, Any], now: float) -> bool:
-    """Return whether a claim or grant has a stretched lease that has missed its renewal.
-
-    Nodes up to 0.5.0 do not report `leaseSeconds`, so their waiters time out.
-    """
+    """Return whether a claim or grant has a stretched lease that has missed its renewal."""
     if holder.get("leaseSeconds") != STRETCHED_SECONDS:
         return False
     left_seconds = from_rfc3339(holder["leaseExpiresAt"]).timestamp() - now

@@ -43,7 +43,6 @@ def require_changes(kind: str, name: str, changes: Mapping[str, Any]) -> None:
 
 async def patch(space: Space, kind: str, resource: Resource, changes: Mapping[str, Any]) -> Resource:
     """Change a resource's settings, and return the new ones."""
-    # Feature level 1 does not remember the replaced values, so programs that declare them would fail when they restart.
     if is_below_soft_limit(resource, changes):
         limit, warn_at = (
             from_minor(minor, resource["scale"]) for minor in (changes["limitMinor"], resource["softLimitMinor"])

@@ -47,6 +47,13 @@ def text(amount: int) -> str:
     return from_minor(str(amount), PLACES).rstrip("0").rstrip(".")
 
 
+def required_reserve(requirement: Mapping[str, Any], scale: int) -> int:
+    """Return the amount of a budget requirement. The cluster omits `reserve` if `reserveMinor` is exact."""
+    if "reserve" in requirement:
+        return parse(requirement["reserve"], "reserve")
+    return int(requirement["reserveMinor"]) * minor_unit(scale)
+
+
 def with_exact(response: Mapping[str, Any], scale: int) -> dict[str, Any]:
     """Return a response with an exact field for every `*Minor` field; feature level 1 sends only the latter."""
     minor = {name: value for name, value in response.items() if name.endswith("Minor") and value is not None}

@@ -12,9 +12,6 @@ from runstate.units import Duration, parse_duration
 Moment = str | datetime
 
 _DATE = re.compile(r"\s*[0-9]{4}-[0-9]{2}-[0-9]{2}")
-_TIMESTAMP = re.compile(
-    r"(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d)(?::(\d\d)(?:\.(\d+))?)? ?(?:Z|([+-]\d\d)(?::?(\d\d))?)", re.IGNORECASE | re.ASCII
-)
 
 
 @overload
@@ -42,14 +39,14 @@ def parse_moment(moment: object, what: str) -> datetime:
             raise ConfigError(f"{what}: the datetime has no time zone; set one, for example with `.astimezone()`")
         return moment
     cause = ""
-    if isinstance(moment, str) and (match := _TIMESTAMP.fullmatch(moment.strip())):
-        day, minute, second, fraction, hours, minutes = match.groups()
+    if isinstance(moment, str):
         try:
-            return datetime.fromisoformat(
-                f"{day}T{minute}:{second or '00'}.{fraction or '':0<6.6}{hours or '+00'}:{minutes or '00'}"
-            )
+            parsed = datetime.fromisoformat(moment.strip().upper())
         except ValueError as error:
             cause = f" ({error})"
+        else:
+            if parsed.tzinfo is not None:
+                return parsed
     raise ConfigError(
         f"{what}: must be a datetime or a timestamp with a time zone, such as '2030-01-31T09:00:00Z' or "
         f"'2030-01-31 09:00+01:00', not {moment!r:.80}{cause}"

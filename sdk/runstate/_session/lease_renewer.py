@@ -31,10 +31,8 @@ from runstate.codes import refusal
 from runstate.errors import (
     InternalError,
     LeaseLostError,
-    NotFoundError,
     RunstateError,
     StoppedError,
-    UnsupportedError,
     is_transient,
 )
 
@@ -65,7 +63,6 @@ class LeaseRenewer:
         self._due = DeadlineHeap[Lease]()  # the next renewals, except those in flight
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._batches = True
         self._strained_until = -math.inf
         self._cancellations: dict[str, CancellationPoller] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -296,9 +293,7 @@ class LeaseRenewer:
         task.add_done_callback(self._tasks.discard)
 
     async def _renew(self, leases: Sequence[Lease]) -> None:
-        if len(leases) == 1 or not self._batches:
-            for lease in leases[1:]:
-                self._start([lease])
+        if len(leases) == 1:
             outcome = await self._send_renewal(leases[0], self._seconds_for(leases[0]), routine=True)
             self._apply_outcome(leases[0], outcome)
             return
@@ -314,10 +309,6 @@ class LeaseRenewer:
         except RunstateError as error:
             for lease, seconds in requested.items():
                 lease.note_failed(seconds)
-            if isinstance(error, (NotFoundError, UnsupportedError)):
-                self._batches = False
-                await self._renew(leases)
-                return
             for lease in leases:
                 self._apply_outcome(lease, error)
             return

@@ -199,7 +199,6 @@ class Space:
             key = options["idempotency_key"] = self.new_key()
         with tracing.call_span(method, path):
             reply = await self._transport.request(method, f"/v1/spaces/{self.id}{path}", body, **options)
-        self._transport.check_level()
         if key is not None:
             self.acknowledge(key)
         return reply

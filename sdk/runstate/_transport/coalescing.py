@@ -4,8 +4,7 @@ The first caller yields for one iteration of the event loop, which takes microse
 meanwhile together with its own. A write that stays alone is sent as an ordinary request.
 
 Only one attempt is shared. If the batch request fails, each write gets the error that it would have got alone, and
-retries with its own idempotency key and deadline. Cancelling one write does not affect the others. If the server has no
-batch endpoint, coalescing is turned off after the first try.
+retries with its own idempotency key and deadline. Cancelling one write does not affect the others.
 
 A retry is sent individually, so that calls fail independently. If `LONE_RETRIES_MAX` are in flight, further ones share
 batches again, because hundreds of new connections would make a slow node slower.
@@ -35,7 +34,6 @@ LONE_RETRIES_MAX = 32
 WAKE_GRID_SECONDS = 0.1
 
 _SPACES = "/v1/spaces/"
-_NO_BATCHES = (404, 405)
 
 
 class _GroupKey(NamedTuple):
@@ -78,7 +76,6 @@ class Coalescer:
         self._open: dict[_GroupKey, _Group] = {}
         self._lone_retries = 0  # in flight
         self._wakeups: dict[int, asyncio.Event] = {}  # by tick of the time grid
-        self._supported = True  # False once the server turns out to have no batch endpoint
 
     async def sleep_until(self, at: float) -> None:
         """Sleep until the first tick of the grid after the loop time `at`, or until `wake_all`."""
@@ -106,12 +103,7 @@ class Coalescer:
         time = asyncio.get_running_loop().time
         until = time() + within_seconds
         space, _, rest = target.removeprefix(_SPACES).partition("/")
-        if (
-            self._supported
-            and target.startswith(_SPACES)
-            and rest not in {"", "batch"}
-            and len(data or b"") < GROUP_BYTES_MAX
-        ):
+        if target.startswith(_SPACES) and rest not in {"", "batch"} and len(data or b"") < GROUP_BYTES_MAX:
             group_key = _group_key(url, space, within_seconds, headers)
             response = await self._send_grouped(group_key, _operation(method, target, headers, data))
             if response is not None:
@@ -151,10 +143,7 @@ class Coalescer:
         if target.startswith(_SPACES) and may_be_rewritten(f"/{rest}"):
             operations = [_operation(method, target, headers, data)]
             batch = await self._post(_group_key(url, space, within_seconds, headers), operations)
-            if batch.status == 200:
-                return _members(batch, 1)[0]
-            if batch.status not in _NO_BATCHES:
-                return batch
+            return _members(batch, 1)[0] if batch.status == 200 else batch
         return await self._http.send(method, url, target, headers, data, within_seconds)
 
     async def _post(self, key: _GroupKey, operations: Sequence[bytes]) -> Response:
@@ -211,8 +200,6 @@ class Coalescer:
             return [batch] * count  # the outcome of every member is unknown
         if batch.status == 429 and isinstance(batch.body, bytes) and SHED_CODE.encode() in batch.body:
             return [batch] * count  # individual requests would only add to the load
-        if batch.status in _NO_BATCHES:
-            self._supported = False
         if batch.status != 200:
             return [None] * count  # the whole batch was rejected, so nothing was applied
         # After a 400, the server may accept the write individually.

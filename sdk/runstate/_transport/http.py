@@ -119,7 +119,7 @@ class HttpClient:
         self._closing: set[asyncio.Task[None]] = set()
         self.closed = False
         self.cluster_clock = ClusterClock()
-        self.feature_level: int | None = None  # of the cluster, from the last successful response
+        self.feature_level = 0  # the highest that a successful response has reported
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
     async def send(
@@ -198,10 +198,8 @@ class HttpClient:
                 if proxy and not tunnel and response.status >= 300 and not _is_api_error(await response.read()):
                     raise _proxy_refusal(proxy, response.status, relayed=True)
                 if response.status < 300:
-                    # A proxy replaces `Date` with its own time, but older nodes send nothing else.
-                    date = response.headers.get("X-Cluster-Date") or response.headers.get("Date")
-                    self.cluster_clock.record(date, sent_at)
-                    self.feature_level = int(response.headers.get("X-Feature-Level", 1))
+                    self.cluster_clock.record(response.headers.get("X-Cluster-Date"), sent_at)
+                    self.feature_level = max(self.feature_level, int(response.headers.get("X-Feature-Level", 1)))
                 return Response(response.status, response.headers, await response.read())
         except AttemptError as error:
             failure = error

@@ -9,6 +9,9 @@ cannot fix, such as an untrusted certificate.
 An overloaded node sheds a request that it has queued for longer than `X-Max-Queue-Ms`, without applying it. The
 transport waits for `Retry-After` and sends it again. The node stays out of backoff, because it still serves renewals.
 If new work times out soon afterwards, it also pauses, because thousands of new connections would add to the overload.
+
+Nothing is written to a cluster below `FEATURE_LEVEL`. Every successful response reports the level, so only a write that
+is a client's first request costs an additional read.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -49,7 +53,7 @@ T = TypeVar("T")
 
 logger = logging.getLogger("runstate")
 
-FEATURE_LEVEL = 9
+FEATURE_LEVEL = 9  # the lowest to which this SDK writes
 FIRST_ATTEMPT_SECONDS = 2.5
 RENEWAL_COPIES_MAX = 3
 SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again
@@ -94,6 +98,7 @@ class Transport:
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
         self._coalescer = Coalescer(self._http, {**self._headers, "Content-Type": "application/json"})
         self._writes = WriteLimit()
+        self._level_read: asyncio.Event | None = None  # while a read of the level is in flight; set when it ends
 
     async def request(
         self,
@@ -130,6 +135,7 @@ class Transport:
             through_follower: Whether the first attempt of a read goes to a follower, which spares the leader.
 
         Raises:
+            ConfigError: The request is a write, and the cluster is below `FEATURE_LEVEL`.
             UnavailableError: No node responded in time, or the client is closed.
             RunstateError: The server sent an error response.
         """
@@ -142,6 +148,11 @@ class Transport:
             within_seconds = self._config.timeout
         if attempt_seconds is None:
             attempt_seconds = self._config.attempt_seconds if self._config.retries == 0 else FIRST_ATTEMPT_SECONDS
+        if key is not None and self._http.feature_level < FEATURE_LEVEL:
+            time = asyncio.get_running_loop().time
+            deadline = time() + within_seconds
+            await self._check_level(deadline, attempt_seconds, busy_until)
+            within_seconds = deadline - time()
         kind = new_work_kind(path)
         # A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
         if key is None or kind is None or long_poll_seconds or self.keys.attempt(key) > 1:
@@ -189,6 +200,37 @@ class Transport:
         attempts = self._prepare("POST", path, body, None, long_poll_seconds)
         attempts.make_optional()
         return await attempts.run(within_seconds, FIRST_ATTEMPT_SECONDS, math.inf, self._endpoints.pick_follower())
+
+    async def _check_level(self, deadline: float, attempt_seconds: float, busy_until: float) -> None:
+        """Raise ConfigError unless the cluster has reached `FEATURE_LEVEL`. `deadline` is a loop time.
+
+        Concurrent writes share a read that succeeds. Otherwise each sends its own, because their deadlines differ.
+        """
+        if self._level_read is None:
+            ended = self._level_read = asyncio.Event()
+            try:
+                await self._read_level(deadline, attempt_seconds, busy_until)
+            finally:
+                self._level_read = None
+                ended.set()
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await self._level_read.wait()
+        if self._http.feature_level < FEATURE_LEVEL:
+            await self._read_level(deadline, attempt_seconds, busy_until)
+
+    async def _read_level(self, deadline: float, attempt_seconds: float, busy_until: float) -> None:
+        left = deadline - asyncio.get_running_loop().time()
+        await self.request(
+            "GET", "/v1/whoami", within_seconds=left, attempt_seconds=attempt_seconds, busy_until=busy_until
+        )
+        if self._http.feature_level < FEATURE_LEVEL:
+            raise ConfigError(
+                f"this SDK needs feature level {FEATURE_LEVEL}, but the cluster is at level {self._http.feature_level} "
+                "(nothing was changed). Upgrade every node and remove the node option `max_feature_level`. "
+                "The cluster then raises its level by itself."
+            )
 
     def _pick_other(self, slow: list[Endpoint]) -> Endpoint | None:
         """Record that these nodes keep a renewal waiting, and return another one if there is any."""
@@ -265,14 +307,6 @@ class Transport:
             await self.request("GET", "/v1/whoami")
         assert estimate.offset_seconds is not None
         return datetime.fromtimestamp(clock.now() + estimate.offset_seconds, UTC)
-
-    def check_level(self) -> None:
-        """Raise ConfigError if the last response came from a cluster that this SDK cannot use."""
-        if (self._http.feature_level or FEATURE_LEVEL) < FEATURE_LEVEL:
-            raise ConfigError(
-                f"this SDK needs feature level {FEATURE_LEVEL}, and the cluster has {self._http.feature_level}. "
-                f"Upgrade all nodes, then run `runstate cluster feature-level {FEATURE_LEVEL}`."
-            )
 
     def explain_removal(self) -> str:
         """See `Endpoints.explain_removal`."""

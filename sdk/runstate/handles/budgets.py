@@ -358,12 +358,12 @@ class BudgetsAPI:
         Args:
             name: The budget's name.
             by: What a row is: `"run"`, `"model"`, or `"tag:customer"` for each value of the tag `customer`.
-            period: `"current"`, `"all"`, or `"previous"`.
+            period: `"current"`, `"previous"` or `"all"`.
             run_id: Count only this run and its descendants. It needs a name, a key or tags, and excludes a tag in `by`.
 
         Raises:
             ConfigError: An argument is invalid.
-            ConflictError: The budget has no previous period, or it ended before the cluster used feature level 4.
+            ConflictError: The budget has no previous period on record.
             NotFoundError: The budget does not exist.
         """
         return cast(SpendingReport, await run_async(spending.read_report(self._space, name, by, period, run_id)))
@@ -471,10 +471,8 @@ class _Budget:
             return (await space.request("GET", f"/budgets/{budget['id']}", query={"key": text})).body
 
         status = await with_named(space, "budgets", self.name, read)
-        status["reservations"] = [money.with_exact(row, status["scale"]) for row in status["reservations"]]
         absent = _BALANCE_FIELDS if text is None and budgets.is_split(status) else ()
-        fields = money.with_exact(status, status["scale"])
-        return cast(BudgetStatus, {field: value for field, value in fields.items() if field not in absent})
+        return cast(BudgetStatus, {field: value for field, value in status.items() if field not in absent})
 
     async def _reservation(self, reservation_id: str) -> _ReserveResult:
         status = await self._status()

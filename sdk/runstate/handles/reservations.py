@@ -56,7 +56,7 @@ class _Reservation:
         self._budget = budget
         self.id: str = response["reservationId"]
         self.reserved_minor: str = response["reservedMinor"]
-        self._reserved: str = money.with_exact(response, budget["scale"])["reserved"]
+        self._reserved: str = response["reserved"]
         self.state: str = response["state"]
 
     @property
@@ -83,7 +83,7 @@ class _Reservation:
         path = f"/budgets/{self._budget['id']}/{action}"
         response = (await self._space.request("POST", path, {"reservationId": self.id, **body})).body
         self.state = response["state"]
-        return money.with_exact(response, self._budget["scale"])
+        return response
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._budget['name']!r}: {self.reserved} {self.state.lower()}>"
@@ -113,7 +113,7 @@ class BudgetReservation(_Reservation):
         Raises:
             ConflictError: The reservation has ended, or `amount` exceeds what is reserved, and the options do not allow
                 that.
-            ConfigError: `amount` is invalid, or `final` is used at feature level 1.
+            ConfigError: `amount` is invalid.
         """
         return await run_async(self._settle(amount, usage_key, allow_overrun, final), shield=True)
 

@@ -39,14 +39,14 @@ TAG_CHARACTERS = 128
 _TAG_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
-class _LaterScopeFields(TypedDict, total=False):
+class _OptionalScopeFields(TypedDict, total=False):
     key: str
     tags: dict[str, str]
     endedAt: str
     group: bool
 
 
-class ScopeStatus(_LaterScopeFields):
+class ScopeStatus(_OptionalScopeFields):
     """The state of a run. Times are in RFC 3339 format.
 
     Attributes:
@@ -110,9 +110,8 @@ async def _create(
     key: Key | None,
     tags: Mapping[str, str] | None,
 ) -> str:
-    later = key_and_tags(key, tags)
     body = drop_none(name=name, parentId=parent_id, deadline=to_rfc3339(deadline, "deadline"), childLimit=child_limit)
-    return str((await space.request("POST", "/scopes", body | later)).body["id"])
+    return str((await space.request("POST", "/scopes", body | key_and_tags(key, tags))).body["id"])
 
 
 async def _join(space: Space, name: str, deadline: Moment | None) -> str:

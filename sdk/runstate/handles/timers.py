@@ -174,8 +174,8 @@ class TimersAPI(_Timers):
         Args:
             after_seconds: Fire after this delay.
             at: Fire at this time, given as an RFC 3339 string or a timezone-aware `datetime`.
-            name: A name that is unique in the run. An existing timer keeps its original firing time. From feature
-                level 3, a cancelled timer is replaced by a new one.
+            name: A name that is unique in the run. An existing timer keeps its original firing time. A cancelled
+                timer is replaced by a new one.
             every_seconds: Repeat at this interval. Without `after_seconds` or `at`, the first firing is after one
                 interval.
             cron: Repeat on this five-field cron schedule, such as `"0 9 * * 1-5"`.

@@ -16,7 +16,7 @@ from runstate._operations.billing.refusals import note_refusal
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate._operations.job_context import confirm_attempt, raise_if_attempt_ended
-from runstate._operations.lookup import Resource, forget, put_by_name
+from runstate._operations.lookup import Resource, forget
 from runstate._runtime import clock, money
 from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
@@ -26,7 +26,7 @@ from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoun
 from runstate.llm import pauses
 from runstate.llm.bypass import BypassCheck
 from runstate.llm.estimates import Estimator
-from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
+from runstate.llm.limits import Limit, Limits
 from runstate.llm.prices import Price, Prices
 from runstate.llm.settlements import Fields, Terms, units
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
@@ -39,11 +39,7 @@ MODEL_CHARACTERS = 256
 
 @dataclass(eq=False)
 class Account:
-    """The state that all calls of one meter share.
-
-    Attributes:
-        separates_pauses: The meter is instrumented, so it may cover many providers. See `pauses`.
-    """
+    """The state that all calls of one meter share."""
 
     label: str
     run: Run
@@ -54,7 +50,6 @@ class Account:
     estimate_stopped: bool
     timeout_ms: float
     bypass: BypassCheck | None
-    separates_pauses: bool = False
     estimators: defaultdict[str, Estimator] = field(default_factory=lambda: defaultdict(Estimator))
     warned: set[Hashable] = field(default_factory=set)
 
@@ -278,9 +273,8 @@ class Ticket:
         return error
 
     async def _declare(self) -> list[Resource]:
-        declared = self.account.limits.of(self.demand.model)
-        self._limits = [await self._cooldown(limit) if limit.option == "cooldown" else limit for limit in declared]
-        if self.account.separates_pauses and self.demand.server is not None and (keys := await self._pause_keys()):
+        self._limits = self.account.limits.of(self.demand.model)
+        if self.demand.server is not None and (keys := await self._pause_keys()):
             self._limits = pauses.with_keys(self._limits, keys)
         return [await self._declare_limit(limit) for limit in self._limits]
 
@@ -304,20 +298,6 @@ class Ticket:
             if not await space.cached(("pauses", key.name), functools.partial(can_declare, key)):
                 return []
         return keys
-
-    async def _cooldown(self, limit: Limit) -> Limit:
-        """Prefer a key of the shared quota, which is deleted when idle, unless earlier releases use the meter's own."""
-        space = self._run.space
-
-        async def exists() -> bool:
-            with suppress(NotFoundError):
-                return bool(await put_by_name(space, limit.kind, limit.name, {}))
-            return False
-
-        # For a meter named `llm`, the result of the lookup would depend on which process came first.
-        if limit.name == SHARED_COOLDOWN or await space.cached(("cooldown", limit.name), exists):
-            return limit
-        return self.account.limits.shared_cooldown(limit)
 
     async def _declare_limit(self, limit: Limit) -> Resource:
         space = self._run.space

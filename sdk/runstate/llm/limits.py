@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Literal
 
@@ -21,7 +21,7 @@ QUOTAS = ("output_tpm", "input_tpm", "tpm", "rpm")
 OPTIONS = (*reversed(QUOTAS), "concurrency", "budget")
 BUDGET_OPTIONS = ("limit", "per", "by", "warn_at")
 BUDGETS_PER_CALL = 4
-SHARED_COOLDOWN = "llm:cooldown"
+SHARED_COOLDOWN = "llm:cooldown"  # a meter without quotas uses its name as the key
 
 Pause = Literal["short", "long"]
 ALL_PAUSES: tuple[Pause, ...] = ("short", "long")
@@ -71,7 +71,7 @@ class Limits:
         self.pause_owner = name
         if not any(limit.pauses for limit in self._shared):
             self.pause_owner = _name(name, "cooldown")
-            self._shared.append(cooldown_quota(self.pause_owner, None, ALL_PAUSES))
+            self._shared.append(cooldown_quota(SHARED_COOLDOWN, name, ALL_PAUSES))
         self._by_model = {}
         self._has_own_quota = {}
         for model, own in (models or {}).items():
@@ -98,16 +98,12 @@ class Limits:
         """Return whether `models=` gives this model a quota."""
         return bool(find_entry(self._has_own_quota, model))
 
-    def shared_cooldown(self, own: Limit) -> Limit:
-        """Return the meter's key of the quota that all meters share, in place of a cooldown quota of its own."""
-        return replace(own, name=SHARED_COOLDOWN, key=self._name)
-
     def has_budget(self) -> bool:
         """Return whether any call is charged money."""
         return any(limit.option == "budget" for each in (self._shared, *self._by_model.values()) for limit in each)
 
 
-def cooldown_quota(name: str, key: str | None, pauses: tuple[Pause, ...]) -> Limit:
+def cooldown_quota(name: str, key: str, pauses: tuple[Pause, ...]) -> Limit:
     """Return a quota that never runs short, and only carries cooldowns."""
     return Limit("cooldown", "allowances", name, _bucket(1_000_000, 1), pauses, key)
 

@@ -32,8 +32,8 @@ class Meter:
     """Shares an LLM provider's limits and a dollar budget among all workers that use the same name and options.
 
     Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
-    pauses the meter's quotas for all workers, unless the meter is instrumented. Creating a meter sends no request. The
-    cluster must be at feature level 2.
+    pauses the meter's calls to that host for all workers. A delay of more than 30 seconds pauses only those with the
+    same model and credential. Creating a meter sends no request.
 
     A meter uses only the limits that it is given. One that omits a limit bypasses it, and any pause on it, even if
     other meters of the same name set it. Give them all the same options.
@@ -143,9 +143,6 @@ class Meter:
         This includes the clients that a framework builds, and those that exist already. It never changes where a
         request goes. A call through a metered client, an endpoint or a `call` block is left to that meter. If a meter
         of the same name instruments one of the servers, as after a reload, this one takes over all of its servers.
-
-        A 429 then pauses only this meter's calls to the same host, instead of its quotas. A delay of more than 30
-        seconds pauses only those with the same model and credential.
 
         It warns of a model call that it sees but cannot charge, such as one through aiohttp, requests, urllib or
         boto3. It cannot see gRPC, WebSockets or other processes.

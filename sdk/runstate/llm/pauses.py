@@ -1,6 +1,6 @@
-"""Choose the quotas that carry an instrumented meter's pauses, so that a 429 does not hold back other providers.
+"""Choose the quotas that carry the pause of an HTTP call, so that a 429 does not hold back other providers.
 
-Any other meter pauses its own quotas, where programs rely on `meter.call`, `limit` and `take` to see the pause.
+A `meter.call` has no host, so it pauses the meter's own quotas.
 
 A short delay usually comes from a limit per minute, which the models of a host may share. A long one comes from the
 daily limit or the plan of one model and credential. Each call therefore acquires two keys, which never run short.

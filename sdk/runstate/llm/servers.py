@@ -35,7 +35,8 @@ VARIABLES = (
     "OPENAI_BASE_URL",
     "OPENAI_API_BASE",
 )
-# A history before format 4 lacks the calls to these, so they are not part of a `Coverage`.
+# The further servers are metered like those above. They are listed apart, because a history that began before format 4
+# has no records of the calls to them.
 _FURTHER_HOST = re.compile(
     r"[\w-]+\.cognitiveservices\.azure\.com|mtls-\w+\.api\.openai\.com"
     r"|(claude|aiplatform\.\w+\.rep)\.googleapis\.com"
@@ -72,10 +73,12 @@ def server_of(url: str) -> Server:
     return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
 
 
-def is_further_server(server: Server) -> bool:
-    """Return whether a server is one of the further ones, whose model calls go to the meter that names no server."""
-    named = Coverage(tuple(filter(None, map(os.environ.get, FURTHER_VARIABLES))))
-    return bool(_FURTHER_HOST.fullmatch(server[0]) or (named.urls and named.paths_on(server)))
+def further_paths_on(server: Server) -> tuple[str, ...]:
+    """Like `Coverage.paths_on`, for the further servers. They go to the meter that names no server."""
+    if _FURTHER_HOST.fullmatch(server[0]):
+        return ("/",)
+    urls = tuple(filter(None, map(os.environ.get, FURTHER_VARIABLES)))
+    return Coverage(urls).paths_on(server) if urls else ()
 
 
 @dataclass(frozen=True)

@@ -128,13 +128,12 @@ class Budget(BlockVerb[BudgetContext]):
         return {"budgets": [{"name": self.name, "reserve": money.text(amount)}]}
 
     async def _hold(self, space: Space, scope_id: str, amount: int) -> Hold:
-        label = self.label
         try:
             return await acquire_hold(
                 space,
                 scope_id,
                 self._requirements(amount),
-                label=label,
+                label=self.label,
                 timeout_ms=self._timeout_ms,
                 charge_on_expiry=self._charge_on_expiry,
             )

@@ -42,7 +42,7 @@ class RunContext:
         key: The deduplication key under `once` or in a queue handler, the idempotency key in a step of a durable job,
             and otherwise `None`.
         job_id: The ID of the job that is being handled, for `Queue.job`. `None` outside a queue handler. A durable
-            job keeps it when it is retried, from feature level 5.
+            job keeps it when it is retried.
     """
 
     run: RunInfo

@@ -92,7 +92,7 @@ async def declare_now(space: Space, kind: str, name: str, settings: Mapping[str,
         if "differs" not in error.details:
             raise
         conflict = error
-    earlier = conflict.details.get("earlier")  # only at feature level 2, which `acceptEarlier` needs
+    earlier = conflict.details.get("earlier")
     found = await put_by_name(space, kind, name, {**settings, "acceptEarlier": True} if earlier else {})
     difference = await _compare(space, kind, found, settings)
     if not difference.arguments:  # another process has just set these values
@@ -228,8 +228,7 @@ def _units(needed: Mapping[str, Any]) -> str | dict[str, Any]:
 
 async def _reserve(space: Space, needed: Mapping[str, Any]) -> dict[str, Any]:
     scale = (await get_by_name(space, "budgets", needed["name"]))["scale"]
-    reserve = money.parse(money.with_exact(needed, scale)["reserve"], "reserve")
-    return {"name": needed["name"], "reserve": _amount(reserve)}
+    return {"name": needed["name"], "reserve": _amount(money.required_reserve(needed, scale))}
 
 
 def _only(values: list[Any]) -> Any:

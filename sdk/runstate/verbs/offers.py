@@ -1,4 +1,4 @@
-"""Send a message to a job that can still read it, and find out what has become of an earlier one with its key."""
+"""Send a message to a job that can still read it."""
 
 from __future__ import annotations
 

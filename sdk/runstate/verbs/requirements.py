@@ -57,7 +57,7 @@ class JobRequirements:
         return cls(pool, quota, name, reserve, cost)
 
     def reserve_minor(self, scale: int) -> int:
-        """Return the reserve rounded half up, as earlier releases declare it. Any other value would conflict."""
+        """Return the reserve rounded half up, as queues have it stored. Any other value would conflict."""
         return int(to_minor(Decimal(self.reserve) if isinstance(self.reserve, str) else self.reserve, scale, "reserve"))
 
     async def to_wire(self, space: Space) -> dict[str, Any] | None:

@@ -142,10 +142,10 @@ class SetupVerbs(Verbs):
                 three are set together: if any is given, even as `None`, the queue requires only those given.
                 `on_failure` is the kind of its failure hook: `"notify"`, `"undo"` or `"none"`.
             update: Whether to change existing resources to these settings, for all workers at once. Code that declares
-                the earlier settings keeps running, with one warning. A change requires feature level 2.
+                the earlier settings keeps running, with one warning.
 
         Raises:
-            ConfigError: A setting is invalid, and no request was sent. Or the cluster's feature level is too low.
+            ConfigError: A setting is invalid, and no request was sent.
             ConflictError: Without `update`, a resource exists and never had these settings. With `update`, a budget's
                 currency, scale, `by` or `per="run"` differs, or its limit would be below its `warn_at` or what is
                 spent and reserved.

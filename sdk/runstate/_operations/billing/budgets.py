@@ -1,12 +1,10 @@
 """Reserve money from a budget, then charge or release it. For the private loop only.
 
 A reservation that is not settled expires after an hour, or with its job's lease, so that a dead process holds no money.
-Work that takes longer is still charged.
+Work that takes longer is still charged. A cost that has no reservation left is charged directly.
 
-A cost that has no reservation left is charged directly.
-
-The cluster deletes a recent reservation 15 minutes after its settlement (`transient`). A retry that
-finds it gone takes it as settled, because an unsettled one is kept for a day.
+The cluster deletes a recent reservation 15 minutes after its settlement (`transient`). A retry that finds it gone takes
+it as settled, because an unsettled one is kept for a day.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from runstate._transport.retrying import Reply
 from runstate.errors import ConflictError, NotFoundError
 
 SETTLE_SECONDS = 3600.0  # an unsettled reservation expires after this time
-KEPT_SECONDS = 86_400.0  # from feature level 3, an expired reservation is kept for this long
+KEPT_SECONDS = 86_400.0  # an expired reservation is kept for this long
 TRANSIENT_SECONDS = 3600.0  # an older reservation is not made transient, which leaves 23 hours for retries
 RETRIES_KEPT_SECONDS = 600.0  # a settled, transient reservation is kept for longer than this
 MINOR_MAX = 2**63 - 1
@@ -45,11 +43,8 @@ def is_split(budget: Budget) -> bool:
 
 def amount_field(budget: Budget, amount: int) -> dict[str, str]:
     """Return the request field for an amount."""
-    unit = money.minor_unit(budget["scale"])
-    minor, fraction = divmod(amount, unit)
-    if not fraction:
-        return {"amountMinor": str(minor)}
-    return {"amount": money.text(amount)}
+    minor, fraction = divmod(amount, money.minor_unit(budget["scale"]))
+    return {"amount": money.text(amount)} if fraction else {"amountMinor": str(minor)}
 
 
 def transient_field(reserved_at: float) -> dict[str, bool]:
@@ -249,10 +244,4 @@ class Charge:
             **transient_field(self._reserved_at),
         }
         path = f"/budgets/{budget['id']}/settle"
-        settled = await send_end(space, "settleReservation", path, body, budgetId=budget["id"])
-        if settled["state"] == "ACTIVE":
-            await void(space, budget, reservation_id)
-        if settled["unchargedMinor"] != "0":
-            uncharged = money.with_exact(settled, budget["scale"])["uncharged"]
-            text = "budget %r is exhausted: %s of a cost of %s was not charged."
-            logger.warning(text, budget["name"], uncharged, money.text(amount))
+        await send_end(space, "settleReservation", path, body, budgetId=budget["id"])

@@ -10,7 +10,7 @@ from runstate._operations.lookup import put_by_name
 from runstate._operations.purges import is_missing_run
 from runstate._runtime import reporting
 from runstate._session.session import Space
-from runstate.errors import ConfigError, ConflictError, NotFoundError, UnsupportedError
+from runstate.errors import ConfigError, ConflictError, NotFoundError
 from runstate.keys import check_name
 
 PAGE_ROWS = 1000
@@ -74,8 +74,6 @@ async def _read_pages(space: Space, query: dict[str, Any]) -> tuple[list[dict[st
     rows, periods, cursor = [], [], None
     while True:
         page = (await space.request("GET", "/spending", query=query | {"cursor": cursor})).body
-        if "periods" not in page:
-            raise UnsupportedError("this node does not say which period its spending covers; upgrade the cluster")
         rows += page["spending"]
         periods += page["periods"]
         if (cursor := page["nextCursor"]) is None:

@@ -222,6 +222,6 @@ class Consumer:
         returns = []
         for received, job in list(self._working.values()):
             job.preempt()
-            returns += [key.release("its process has exited") for key in list(job.once_keys) if not key.lease.ended]
+            returns += [key.release() for key in list(job.once_keys) if not key.lease.ended]
             returns.append(received.give_up(asyncio.CancelledError()))
         await asyncio.gather(*returns)

@@ -140,24 +140,12 @@ class LeasedMessage:
         elif state is State.PREEMPTED:
             returning = self._return("take-back")
         else:
-            returning = self._return(
-                "nack", **{"retry": True, **(await self._describe(error, remedy) if failed else {}), **retry}
-            )
+            failure = _describe_failure(error, remedy) if failed else {}
+            returning = self._return("nack", **{"retry": True, **failure, **retry})
         if lost:
             private_loop().spawn(_after(written, returning))  # another worker may already have it
         else:
             await returning
-
-    async def _describe(self, error: BaseException, remedy: str) -> Fields:
-        """Return the fields of a nack that say why the work failed."""
-        verdict = classify(error)
-        has_traceback = error.__traceback__ is not None
-        text = format_error(verdict.blamed)
-        return {
-            "error": format_error(f"{text}\n{remedy}") if remedy else text,
-            "traceback": format_traceback(error) if has_traceback else None,
-            "cause": verdict.cause,
-        }
 
     async def withdraw(self) -> None:
         """Undo the delivery, because its work never started."""
@@ -222,6 +210,17 @@ async def _after(written: Signal | None, returning: Coroutine[Any, Any, None]) -
         await returning
 
 
+def _describe_failure(error: BaseException, remedy: str) -> Fields:
+    """Return the fields of a nack that say why the work failed."""
+    verdict = classify(error)
+    text = format_error(verdict.blamed)
+    return {
+        "error": format_error(f"{text}\n{remedy}") if remedy else text,
+        "traceback": None if error.__traceback__ is None else format_traceback(error),
+        "cause": verdict.cause,
+    }
+
+
 def format_error(error: BaseException | str) -> str:
     """Format an error for the cluster."""
     text = error if isinstance(error, str) else type(error).__name__
@@ -282,7 +281,7 @@ async def receive(source: Source) -> LeasedMessage | None:
 
 
 async def admit_many(source: Source, count: int) -> tuple[list[LeasedMessage], bool]:
-    """Admit up to `count` tasks, at feature level 2. Also return whether more could start."""
+    """Admit up to `count` tasks. Also return whether more could start."""
     key = source.space.new_key()
     reply = await _poll(source, "/tasks/admit-many", key, maxTasks=count)
     if reply.status == 204:

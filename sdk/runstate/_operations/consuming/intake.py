@@ -122,9 +122,10 @@ class Intake:
             self._occupying.add(received)
         return batch[:count]
 
-    def sender_for(self, received: LeasedMessage) -> SendCompletion | None:
-        """Return what sends the completion of a delivery of the latest batch together with others, if that can be."""
-        return None if self._completions is None else partial(self._complete, self._completions, received)
+    def sender_for(self, received: LeasedMessage) -> SendCompletion:
+        """Return what sends the completion of a delivery of the latest batch together with others."""
+        assert self._completions is not None
+        return partial(self._complete, self._completions, received)
 
     async def _complete(self, completions: Completions, received: LeasedMessage, fields: Fields) -> Fields:
         def on_sent() -> None:

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
+from urllib.parse import unquote
 
-from runstate._operations.deadlocks import local
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report
 from runstate._session.lease import Lease
@@ -171,7 +171,7 @@ class Reporter:
         self._is_answered = False
         try:
             rows = [_row(wait, certain) for wait, certain in waits]
-            body = {**local.proof(self._lease), "waits": rows, **drop_none(checkpoint=checkpoint)}
+            body = {**_proof(self._lease), "waits": rows, **drop_none(checkpoint=checkpoint)}
             response = (await self.space.request("POST", "/waits/report", body)).body
         except DeadlockError as error:
             for wait, _ in waits:
@@ -199,6 +199,13 @@ class Reporter:
     def _notify(self, queue_ids: list[str]) -> None:
         if (observer := _observers.get(self._lease)) is not None:
             observer(frozenset(queue_ids))
+
+
+def _proof(lease: Lease) -> dict[str, str]:
+    """Return the request fields that name a lease and prove its ownership."""
+    _, kind, name = lease.path.split("/")[:3]
+    keys = {"once": {"onceKey": lease.body.get("key", "")}, "claims": {"claimKey": unquote(name)}}
+    return {"token": lease.body["token"], **keys.get(kind, {})}
 
 
 def _row(wait: Wait, certain: bool) -> dict[str, Any]:

@@ -60,10 +60,7 @@ class _Draft:
 
 
 class Outbox:
-    """The pieces of one delivery that the cluster has not confirmed. It is thread-safe.
-
-    Attributes:
-    """
+    """The pieces of one delivery that the cluster has not confirmed. It is thread-safe."""
 
     def __init__(self, delivery: Delivery, keep_ms: int | None) -> None:
         self.delivery = delivery

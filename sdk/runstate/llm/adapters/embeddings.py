@@ -19,7 +19,7 @@ from runstate.llm.refusals import before_sending
 
 
 def is_step_embedding(routine: Routine, identity: Identity) -> bool:
-    """Return whether a call is for embeddings in a step, unless SDK 0.2.0 has recorded it as a model call."""
+    """Return whether a call is for embeddings in a step, unless the history has it as a model call."""
     if routine.number == HANDLER or not identity.api.endswith("embeddings"):
         return False
     with routine.execution.store.lock:

@@ -13,6 +13,7 @@ from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakSet
 
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate._runtime.checking import is_checking, refuse_in_check
 from runstate._runtime.reporting import report_once
@@ -24,7 +25,7 @@ from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
 from runstate.llm.nesting import is_metered
 from runstate.llm.refusals import before_sending
-from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, is_further_server
+from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, further_paths_on
 
 _HOOK = "_transport_for_url"
 _DEFAULT = Coverage(())
@@ -48,8 +49,6 @@ def instrument(metering: Metering, urls: Sequence[str]) -> None:
     own = {covered: other for covered, other in _instrumented.copy().items() if other.account in accounts}
     metering = replace(metering, refuses_missed=any(each.refuses_missed for each in (metering, *own.values())))
     _instrumented.update(dict.fromkeys((*own, coverage), metering))
-    for account in accounts:
-        account.separates_pauses = account is metering.account
     IDLE_METERS.add(metering.account.label)
 
 
@@ -58,7 +57,6 @@ def uninstrument(metering: Metering) -> None:
     for covered, other in _instrumented.copy().items():
         if other.account.label == metering.account.label:
             del _instrumented[covered]
-            other.account.separates_pauses = False
     IDLE_METERS.discard(metering.account.label)
 
 
@@ -145,12 +143,14 @@ class _Interceptor:
         content = self._content(request)
         if server not in ENDPOINTS:
             found = _covering(server, url.path, lambda: bool(content and requests.is_model_call(url.path, content)))
-            if found is not None or self._may_hide_a_meter():
+            if found is not None and found.records:
+                return found
+            if self._may_hide_a_meter():  # that meter records the call in every history
+                return None
+            if found is not None:
                 return found
         if request.method != "POST":
             return None
-        if content and (further := _further_meter(server)) and requests.is_model_call(url.path, content):
-            return further
         cause = "instrument() does not know that server"
         remedy = "Pass it the URLs of all the servers that it should meter"
         _report_if_model_call(_expecting(server), server, url.path, content, cause, remedy)
@@ -168,22 +168,22 @@ class _Interceptor:
 
 def _covering(server: Server, path: str, calls_model: Callable[[], bool]) -> Metering | None:
     """Outside its base URL, a gateway may have other services, but also the APIs of further providers."""
+
+    def covers(paths: tuple[str, ...]) -> bool:
+        return bool(paths) and (path.startswith(paths) or calls_model())
+
     found = None
-    for coverage, metering in _instrumented.copy().items():
-        paths = coverage.paths_on(server)
-        if paths and (path.startswith(paths) or calls_model()):
+    meters = _instrumented.copy()
+    for coverage, metering in meters.items():
+        if covers(coverage.paths_on(server)):
             if found is not None and found is not metering:  # a variable has changed since `instrument`
                 raise _conflict(found, server[0])
             found = metering
+    if found is None and _DEFAULT in meters and covers(further_paths_on(server)):
+        routine = ROUTINE.get()
+        lacks_calls = routine is not None and routine.execution.store.origin.lacks_further_servers
+        return replace(meters[_DEFAULT], records=not lacks_calls)
     return found
-
-
-def _further_meter(server: Server) -> Metering | None:
-    """Return the meter for a model call to one of the further servers, which no meter covers."""
-    metering = _instrumented.get(_DEFAULT)
-    if metering is None or server in ENDPOINTS or not is_further_server(server):
-        return None
-    return replace(metering, further=True)
 
 
 def _observe_other_library(server: Server, path: str, library: str, remedy: str) -> None:
@@ -194,8 +194,8 @@ def _observe_other_library(server: Server, path: str, library: str, remedy: str)
     with before_sending():
         found = None
         if server not in ENDPOINTS:
-            found = _covering(server, path, partial(requests.is_model_call, path, None)) or _further_meter(server)
-        is_provider = found is not None or (is_checking() and _DEFAULT.paths_on(server))
+            found = _covering(server, path, partial(requests.is_model_call, path, None))
+        is_provider = found is not None or (is_checking() and (_DEFAULT.paths_on(server) or further_paths_on(server)))
         if is_provider and requests.is_model_path(path):
             _report(found, server, cause, remedy)
         else:

@@ -15,17 +15,10 @@ from runstate.llm.accounting import Account, Ticket
 from runstate.llm.formats.fields import Json
 from runstate.llm.guesses import remedy_for
 from runstate.llm.pauses import credential_of
-from runstate.llm.usage import Api, Demand
+from runstate.llm.usage import Api
 from runstate.units import check_count
 
 Estimate = Callable[[Mapping[str, Any]], tuple[int, int]]
-
-
-def demand_of(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str, str]) -> Demand:
-    """Return the demand of a request to a whole URL."""
-    parts = urlsplit(url)
-    demand = requests.measure(api, f"{parts.scheme}://{parts.hostname}{unquote(parts.path)}", body, content, headers)
-    return replace(demand, server=parts.netloc.rpartition("@")[2], credential=credential_of(headers, parts))
 
 
 @dataclass(frozen=True)
@@ -34,7 +27,7 @@ class Metering:
 
     Attributes:
         refuses_missed: Whether the request must be charged or refused, as under `instrument(strict=True)`.
-        further: Whether the request goes to a server whose calls a history before format 4 lacks.
+        records: False if the caller's history lacks the calls to the request's server, and so must not record this one.
     """
 
     account: Account
@@ -42,7 +35,7 @@ class Metering:
     stream_usage: bool
     refuse_unmetered: bool
     refuses_missed: bool = False
-    further: bool = False
+    records: bool = True
 
     def api_of(self, host: str, path: str, content: bytes | None) -> Api | None:
         """Return the API of a POST, or None if it is not metered. If that may cost money, warn or raise ConfigError."""
@@ -59,7 +52,10 @@ class Metering:
 
     def ticket(self, api: Api, url: str, body: Json, content: bytes, headers: Mapping[str, str]) -> Ticket:
         """Return the ticket for a request. `content` is the encoded `body`. Raises ConfigError."""
-        demand = demand_of(api, url, body, content, headers)
+        parts = urlsplit(url)
+        address = f"{parts.scheme}://{parts.hostname}{unquote(parts.path)}"
+        demand = requests.measure(api, address, body, content, headers)
+        demand = replace(demand, server=parts.netloc.rpartition("@")[2], credential=credential_of(headers, parts))
         ticket = Ticket(self.account, demand, self._tokens(body))
         ticket.background = bool(body.get("background"))
         if not demand.model and self.account.limits.has_models():

@@ -43,7 +43,7 @@ class _Transport:
         warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
-        if self._metering.further and routine.execution.store.origin.lacks_further_servers:
+        if not self._metering.records:
             return None
         warn_if_late(routine.execution)
         body = object_at(parse(request.content))
@@ -55,7 +55,7 @@ class _Transport:
 
     def _note_unrecorded(self, request: Any) -> None:
         if ROUTINE.get() is not None and (effect := requests.effect_of(request.method, request.url.path)):
-            alternative = "pass its server's URL to instrument()" if self._metering.further else ""
+            alternative = "" if self._metering.records else "pass its server's URL to instrument()"
             self._metering.account.warn_if_unrecorded(effect, alternative)
 
     def _exchange(self, request: Any) -> Exchange | None:

@@ -78,7 +78,7 @@ class Stack(Scheduler):
         self._refused = -1  # the position at which a merged request stopped
         self._granted: Sequence[StackableHooks] = ()  # inner hooks from `begin`, until the caller accepts them
         self._begun: deque[StackableHooks] = deque()  # the accepted hooks of the next layers
-        self._merges = False  # whether the call has begun
+        self._has_begun = False
         self._queued: deque[Ending] = deque()
         self._deferred = self._lingering = False
         self._timer: asyncio.TimerHandle | None = None
@@ -110,7 +110,7 @@ class Stack(Scheduler):
     async def _begin(self, group: list[StackableHooks]) -> StoredResult | None:
         first, layer = group[0], self._layers[self._position]
         run, space = await self.run.join(), self.run.space.pin()
-        self._merges = True
+        self._has_begun = True
         stages = []
         if len(group) > 1 and not layer.skips_merging():
             for hooks in group:
@@ -175,7 +175,7 @@ class Stack(Scheduler):
     # ------------------------------------------------------------------ ending
 
     def defer(self, hook: Ending) -> bool:
-        if not self._merges:
+        if not self._has_begun:
             return False
         self._queue_unentered()
         self._queued.append(hook)

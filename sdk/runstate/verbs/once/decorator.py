@@ -74,7 +74,7 @@ class OnceFunction(Protocol[P, R_co]):
             Whether there was anything to delete.
 
         Raises:
-            ConfigError: The function cannot be called with these arguments, or the cluster is at feature level 1.
+            ConfigError: The function cannot be called with these arguments.
             StoppedError: The run has ended.
         """
 
@@ -201,9 +201,8 @@ class _OnceHooks(StackableHooks):
             if stored["state"] in ("DONE", "FAILED"):
                 return stored
             refuse_in_check(f"needs a new result of once {self._settings.name!r}")
-        fingerprint = self._key.fingerprint
         seconds, ttl_ms = self._settings.lease_seconds, self._settings.ttl_ms
-        return await acquire(self._space, self._target, self._label, seconds, fingerprint, ttl_ms)
+        return await acquire(self._space, self._target, self._label, seconds, self._key.fingerprint, ttl_ms)
 
     async def resume(self, response: HeldKey | Mapping[str, Any]) -> StoredResult | None:
         while not isinstance(response, HeldKey):
@@ -306,7 +305,7 @@ class _OnceHooks(StackableHooks):
                 f"once {self._settings.name!r} caught a budget's refusal, so its result is not stored, and the next "
                 "call runs it again. Let BudgetExceededError pass through the function."
             )
-            await self._held.release("a budget refused one of its calls")
+            await self._held.release()
             return
         try:
             await self._held.report("complete", result=value)
@@ -351,8 +350,8 @@ class _OnceHooks(StackableHooks):
     def time_out(self, error: RunstateError) -> None:
         """Also free the key, because the job's next attempts could time out before the lease expires."""
         super().time_out(error)
-        private_loop().spawn(self._held.release(describe_error(error)))
+        private_loop().spawn(self._held.release())
 
     async def abandon(self, error: BaseException) -> None:
         if not self.lease.is_lost:
-            await self._held.release(describe_error(error))
+            await self._held.release()

@@ -47,10 +47,10 @@ class Piece:
     text: str
     reset: bool
     name: str | None = None
-    # A program of an earlier release may compare a piece with one that it has built without these.
-    step: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
-    step_id: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
-    end: bool | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
+    # A piece can be part of a step's stored key, which has these fields only if they are set.
+    step: str | None = field(default=None, metadata={OMIT_NONE: True})
+    step_id: str | None = field(default=None, metadata={OMIT_NONE: True})
+    end: bool | None = field(default=None, metadata={OMIT_NONE: True})
 
     @property
     def data(self) -> Any:

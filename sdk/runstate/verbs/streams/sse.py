@@ -54,7 +54,7 @@ def sse(
 
     The format `"ai-sdk"` is for the AI SDK's `useChat`, and `"ag-ui"` for clients of AG-UI, such as CopilotKit and
     assistant-ui. Both send the library's own events for the text, reasoning and tools that the job's queue streams. The
-    reference has a page on these formats. `"ag-ui"` requires feature level 8, and ends at the job's next question.
+    reference has a page on these formats. `"ag-ui"` ends at the job's next question.
 
     Args:
         job: The job. Its queue needs `stream=True`.
