@@ -11,7 +11,6 @@ from chaos.harness.waiting import eventually
 from runstate import ConflictError, Runstate
 from runstate._session import batch
 from runstate._session.retry import retry_busy
-from runstate.testing import server
 from tests.sdk.bulk.conftest import Traffic
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
@@ -140,12 +139,3 @@ def test_gather_waits_while_the_backlog_is_full(
     queue = client.queue(name, concurrency=8)(immediate)
     with serving(client):
         assert queue.gather(range(30)) == list(range(30))
-
-
-def test_feature_level_1_gets_no_bulk_request(traffic: Traffic) -> None:
-    with server(feature_level=1) as old:
-        client = old.client()
-        queue = client.queue("old", concurrency=8)(plain)
-        with serving(client):
-            assert queue.gather(range(30), progress=lambda done, total: None) == list(range(30))
-    assert not traffic.to("-many")

@@ -34,7 +34,6 @@ def file(tmp_path, monkeypatch):
     [
         FILE.encode(),
         FILE.replace("\n", "\r\n").encode("utf-8-sig"),
-        FILE.encode("utf-16"),
         FILE.replace("RUNSTATE_", "export  RUNSTATE_").replace("\n", "  # don't share\n\n").encode(),
         FILE.replace("ID=spc_1", 'ID = "spc_1" # mine').replace("=rs_local=", "='rs_local='").encode(),
     ],
@@ -75,11 +74,10 @@ def test_a_configured_client_does_not_read_the_file(file):
     ("content", "message"),
     [
         (b"", "no API key is configured: .* run `runstate up` in this directory"),
-        (b"\xff", "failed to read .runstate/env: it is not UTF-8"),
+        (FILE.encode("utf-16"), "^failed to read .runstate/env: it is not UTF-8 text. Save it as UTF-8.$"),
         (FILE.replace("spc_1", "").encode(), "has no valid RUNSTATE_SPACE_ID; restart `runstate up`"),
         (FILE.replace("http://", "").encode(), "RUNSTATE_ENDPOINTS in .runstate/env: .* not a valid node URL"),
-        (FILE.encode("utf-16-le"), "UTF-16 without a byte order mark. Save it as UTF-8"),
-        ((FILE + "RUNSTATE_CA_FILE=.runstate/env").encode("utf-16"), "UTF-16 is not supported"),
+        (FILE.encode() + b"RUNSTATE_CA_FILE=.runstate/env", "it is not PEM text in UTF-8"),
         (FILE.encode() + b"RUNSTATE_CA_FILE='/no/such ca.pem'", "failed to load the CA certificate /no/such ca.pem"),
     ],
 )

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -133,22 +132,4 @@ def test_missing_server_package_gets_an_installation_hint(monkeypatch: pytest.Mo
     monkeypatch.setattr(sys, "executable", "/bin/true")
     monkeypatch.setattr(runstate.testing, "_started", None)
     with pytest.raises(ConfigError, match="needs the runstate-cluster distribution"), runstate.testing.server():
-        pass
-
-
-@pytest.mark.parametrize("server_is_upgraded", [False, True])
-def test_an_sdk_that_an_older_server_overwrote_is_reported(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, server_is_upgraded: bool
-) -> None:
-    file = "runstate/__init__.py"
-    servers_file = f"runstate_bundled/{file}" if server_is_upgraded else file
-    for name, owned in (("runstate_cluster_sdk", file), ("runstate_cluster", servers_file)):
-        (tmp_path / f"{name}-0.1.0.dist-info").mkdir()
-        (tmp_path / f"{name}-0.1.0.dist-info/METADATA").write_text(f"Name: {name}\nVersion: 0.1.0\n")
-        (tmp_path / f"{name}-0.1.0.dist-info/RECORD").write_text(f"{owned},,\n")
-    (tmp_path / servers_file).parent.mkdir(parents=True)
-    (tmp_path / servers_file).touch()
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(runstate.testing, "_started", None)
-    with pytest.warns(UserWarning, match="then reinstall the SDK"), runstate.testing.server():
         pass

@@ -94,16 +94,3 @@ def test_resuming_a_queue_wakes_a_long_poll(cluster, rs, poll) -> None:
         assert (queue.status()["paused"], queue.status()["ready"]) == (True, 1)
         assert done(rs.mailboxes.resume("crawl"))["paused"] is False
         assert polling.result(BEFORE_EXPIRY_SECONDS) is not None
-
-
-def test_level_1_names_the_remedy() -> None:
-    with server(feature_level=1) as old:
-        rs = old.client()
-        rs.setup(slots={"browser": {"max": 1}}, queues={"crawl": {}})
-        for call in (
-            lambda: rs.pools.update("browser", capacity=2),
-            lambda: rs.pools.delete("browser"),
-            lambda: rs.mailboxes.pause("crawl"),
-        ):
-            with pytest.raises(ConfigError, match="runstate cluster feature-level 2"):
-                call()

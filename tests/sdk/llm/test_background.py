@@ -47,10 +47,9 @@ def spending(cluster, **query):
     return httpx2.get(url, params=query, headers=headers, trust_env=False, timeout=HANG_SECONDS).json()["spending"]
 
 
-@pytest.mark.parametrize("level", [2, 3, 4])
 @pytest.mark.parametrize("seconds", [0, 600, 7200], ids=["at once", "after its lease", "after its hold"])
-def test_a_retrieval_corrects_the_charge_once(level, seconds, caplog):
-    with server(feature_level=level) as memory:
+def test_a_retrieval_corrects_the_charge_once(seconds, caplog):
+    with server() as memory:
         cluster = Cluster(memory)
         meter = cluster.meter(prices=PRICES, concurrency=1, timeout=0)
         create(meter)

@@ -141,7 +141,7 @@ def test_a_bad_url_or_an_unknown_version_of_a_library_is_named(meter, monkeypatc
 
 def test_the_default_servers_are_those_of_the_fixture():
     hosts = cases("llm_servers", "providers") + cases("llm_servers", "further") + cases("llm_servers", "others")
-    assert [host for host in hosts if servers.is_further_server((host, 443))] == cases("llm_servers", "further")
+    assert [host for host in hosts if servers.further_paths_on((host, 443))] == cases("llm_servers", "further")
     assert list(servers.FURTHER_VARIABLES) == cases("llm_servers", "furtherVariables")
     assert [host for host in hosts if servers.Coverage(()).paths_on((host, 443))] == cases("llm_servers", "providers")
     assert list(servers.VARIABLES) == cases("llm_servers", "variables")

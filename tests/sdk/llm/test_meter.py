@@ -14,7 +14,6 @@ import pytest
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate.llm import Meter, accounting
-from runstate.testing import server
 from tests.sdk.support.proxy import Proxy
 
 CHAT = "/v1/chat/completions"
@@ -295,11 +294,6 @@ def test_a_paid_endpoint_that_is_not_metered_is_reported_once(cluster, provider,
         post(meter, provider.url, {}, path=path)
     (warning,) = (record.message for record in caplog.records if record.name == "runstate")
     assert "POST /v1/threads/{id}/runs is not metered" in warning
-
-
-def test_a_level_1_cluster_is_refused_with_the_remedy(provider):
-    with server(feature_level=1), pytest.raises(runstate.ConfigError, match="runstate cluster feature-level 2"):
-        post(Meter("llm", rpm=10), provider.url, chat())
 
 
 @pytest.mark.parametrize("exempt", ["127.0.0.1", "localhost,127.0.0.0/8"])

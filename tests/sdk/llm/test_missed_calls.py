@@ -4,7 +4,6 @@ import asyncio
 import json
 import urllib.error
 import urllib.request
-from contextlib import nullcontext
 from decimal import Decimal
 
 import aiohttp
@@ -12,11 +11,10 @@ import httpx2
 import pytest
 
 import runstate
-from runstate import ConfigError, TaskFailedError
+from runstate import ConfigError
 from runstate.llm import Meter, refusal_of
 from tests.sdk.llm.test_instrument import CHAT, REQUEST
 from tests.sdk.llm.test_instrument import meter as meter
-from tests.sdk.support.workers import serving
 
 AZURE = "https://acme.cognitiveservices.azure.com"
 USAGE = {"prompt_tokens": 0, "completion_tokens": 1000}  # one cent with gpt-4o
@@ -126,12 +124,11 @@ def test_a_strict_meter_refuses_other_servers_unless_they_have_a_meter(cluster, 
     other.uninstrument()
 
 
-def test_a_further_server_is_charged_without_refusing_what_passed_before(cluster, meter, monkeypatch):
+def test_a_further_server_goes_to_the_default_meter_unless_another_names_it(cluster, meter, monkeypatch):
     monkeypatch.setenv("ANTHROPIC_FOUNDRY_BASE_URL", "https://foundry.test/anthropic")
-    cluster.meter(unmetered="error").instrument()
+    meter.instrument()
     post(AZURE + CHAT)
-    post("https://foundry.test" + CHAT)  # at a guessed price
-    post(AZURE + CHAT, {**REQUEST, "model": "private"})
+    post("https://foundry.test" + CHAT)
     post(AZURE + "/speechtotext/transcriptions:transcribe", {})
     (other := Meter("other", runstate=cluster.rs)).instrument(AZURE)
     post(AZURE + CHAT)
@@ -139,76 +136,36 @@ def test_a_further_server_is_charged_without_refusing_what_passed_before(cluster
     assert cluster.settled() == Decimal("0.02")
 
 
-@pytest.mark.parametrize("place", ["plain", "agent", "strict"])
-@pytest.mark.parametrize("obstacle", ["tag", "slot", "slot of the job"])
-def test_a_call_to_a_further_server_bypasses_only_a_limit_that_its_caller_cannot_meet(
-    cluster, meter, caplog, obstacle, place
-):
-    def ask(_):
-        with rs.slots("llm:concurrency") if obstacle == "slot" else nullcontext():
-            post(AZURE + CHAT)
-
-    rs = cluster.rs
-    rs.setup(slots={"llm:concurrency": {"max": 1}})
-    budgets = {"customers": {"limit": "5", "by": "customer"}} if obstacle == "tag" else None
-    cluster.meter(provider="openai", concurrency=1, timeout=0, budgets=budgets).instrument(strict=place == "strict")
-    slots = {"slots": "llm:concurrency"} if obstacle == "slot of the job" else {}
-    queue = (rs.agent if place == "agent" else rs.queue)("asks", ask, attempts=1, **slots)
-    refusal = "has no such tag" if obstacle == "tag" else "llm:concurrency"
-    with serving(rs), nullcontext() if place == "plain" else pytest.raises(TaskFailedError, match=refusal):
-        queue(None)
-    bypassed = "bypass budget 'customers'" if obstacle == "tag" else "bypass pool 'llm:concurrency'"
-    assert (cluster.settled(), bypassed in caplog.text) == ((Decimal("0.01"), True) if place == "plain" else (0, False))
-
-
-def test_a_call_to_a_further_server_needs_no_budget_and_takes_a_slot_while_one_is_free(cluster, meter, caplog):
-    budgets = {"customers": {"limit": "5", "by": "customer"}}
-    cluster.meter(provider="openai", concurrency=2, budget=None, budgets=budgets).instrument()
-    with cluster.rs.slots("llm:concurrency", max=2):
-        post(AZURE + CHAT)
-    with runstate.use(cluster.rs.child("request", tags={"customer": "acme"})):
-        post(AZURE + CHAT)
-    [warning] = caplog.messages
-    assert ("their run lacks the tag 'customer'" in warning, cluster.rs.spent("customers")) == (True, Decimal("0.01"))
-
-
-def test_a_handle_that_charges_the_budget_of_a_further_server_is_reported(cluster, meter, caplog):
-    def charge():
-        reservation = cluster.rs.scope(cluster.rs.run_id()).budget("llm").reserve(amount="0.01")
-        reservation.settle(amount="0.01", usage_key="call")
-
-    meter.instrument()
-    post("https://api.openai.com" + CHAT)
-    charge()
-    assert caplog.text == ""
-    post(AZURE + CHAT)
-    charge()
-    assert "If these are the same calls, they are charged twice" in caplog.text
-
-
 @pytest.mark.parametrize(
-    ("place", "cents"),
-    [("budget", 2), ("queue", 2), ("call", 1), ("limit", 1), ("agent", 3), ("once", 3), ("strict", 3)],
+    ("options", "path", "model", "refusal"),
+    [
+        ({"budgets": {"customers": {"limit": "5", "by": "customer"}}}, CHAT, "gpt-4o", "has no such tag"),
+        ({}, CHAT, "private", "price"),
+        ({"unmetered": "error"}, "/v1/images/generations", "gpt-image-1", "is not metered"),
+    ],
+    ids=["without the tag", "without a price", "unmetered"],
 )
-def test_a_further_server_is_left_to_a_program_that_charges_the_call(cluster, meter, place, cents):
-    def ask():
-        post(AZURE + CHAT)  # one cent, if the meter charges it
+def test_a_call_to_a_further_server_that_cannot_be_charged_is_refused(cluster, meter, options, path, model, refusal):
+    cluster.meter(provider="openai", **options).instrument()
+    with pytest.raises(runstate.RunstateError, match=refusal):
+        post(AZURE + path, {**REQUEST, "model": model})
 
-    rs = cluster.rs
-    rs.setup(budgets={"llm": "5"})
-    meter.instrument(strict=place == "strict")
-    if place in ("queue", "agent", "once"):
-        work = rs.once(ask, name="ask") if place == "once" else ask
-        define = rs.queue if place == "queue" else rs.agent
-        queue = define("asks", lambda _: work(), budget={"name": "llm", "reserve": "0.02"})
-        with serving(rs):
-            queue(None)
-    elif place == "call":
-        with meter.call("gpt-4o", input_tokens=1, max_output_tokens=1000) as call:
-            ask()
-            call.report_usage(input_tokens=0, output_tokens=1000)
-    elif place == "limit":
-        rs.limit("asks", ask, max=10, per="minute", cost="reported")()
-    else:
-        rs.budget("llm", ask, reserve="0.02")()
-    assert cluster.settled() == Decimal(cents) / 100
+
+def test_a_call_to_a_further_server_needs_a_slot(cluster, meter):
+    cluster.meter(provider="openai", concurrency=1, timeout=0).instrument()
+    with cluster.rs.slots("llm:concurrency", max=1), pytest.raises(runstate.TimeoutError, match="llm:concurrency"):
+        post(AZURE + CHAT)
+
+
+def test_a_call_to_a_further_server_is_charged_under_another_budget_too(cluster, meter):
+    meter.instrument()
+    with cluster.rs.budget("team", reserve="0.02", limit=1):
+        post(AZURE + CHAT)
+    assert cluster.settled() == Decimal("0.01")
+
+
+def test_a_call_to_a_further_server_is_charged_while_a_metered_transport_exists_elsewhere(cluster, meter):
+    meter.instrument()
+    with meter.transport():
+        post(AZURE + CHAT)
+    assert cluster.settled() == Decimal("0.01")

@@ -23,7 +23,7 @@ SETTINGS = {
     "an unknown server, if strict": ([], True, "UNKNOWN_URL", LOOKALIKES),
     "a gateway's other service": (["/v1"], False, "UNKNOWN_URL", LOOKALIKES),
     "a provider's other API": ([""], False, "UNKNOWN_URL", FREE),
-    "a further server": ([], False, "ANTHROPIC_FOUNDRY_BASE_URL", ["/v2/messages", "/api/chat"]),
+    "a further server": ([], False, "ANTHROPIC_FOUNDRY_BASE_URL", FREE),
 }
 OBJECTS = st.dictionaries(st.sampled_from(["text", "messages", "input"]), st.text(max_size=20))
 BODIES = st.one_of(st.binary(max_size=100), OBJECTS.map(lambda value: json.dumps(value).encode()))

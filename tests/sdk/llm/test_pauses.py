@@ -1,12 +1,14 @@
 """Which calls a provider's 429 holds back."""
 
+from urllib.parse import urlsplit
+
 import httpx2
 import pytest
 
 import runstate
 from runstate._runtime.loop import run_sync
 from runstate.llm import pauses
-from runstate.llm.adapters.metering import demand_of
+from runstate.llm.usage import Demand
 from tests.sdk.support.fixtures import cases
 
 FIRST = {
@@ -43,20 +45,27 @@ def test_a_429_pauses_only_the_calls_that_share_its_limit(cluster, case):
     assert waits(other_worker, first | case["second"]) == case["waits"]
 
 
-def test_a_meter_that_is_not_instrumented_pauses_its_own_quotas_and_takes_no_keys(cluster, settlements):
+def test_a_429_through_a_meters_client_pauses_only_that_host(cluster):
     meter = cluster.meter(rpm=100, budget=None, timeout=0)
-    meter.instrument("http://a.test")
-    meter.uninstrument()
-    response = httpx2.Response(429, headers={"retry-after": "600"})
+    response = httpx2.Response(429, headers={"retry-after": "30"})
     with meter.client(transport=httpx2.MockTransport(lambda _: response)) as client:
         client.post("http://a.test/v1/chat/completions", json={"model": "large"})
-    assert settlements[0]["quotas"] == [{"name": "llm:rpm", "units": 1, "cooldownMs": 600_000}]
-    with pytest.raises(runstate.TimeoutError, match="'llm:rpm' is in a cooldown"), meter.call("other", input_tokens=1):
-        pass
+    assert [waits(meter, FIRST), waits(meter, FIRST | {"server": "b.test"})] == [True, False]
+    with meter.call("large", input_tokens=1) as call:
+        call.report_usage(input_tokens=1, output_tokens=1)
+
+
+@pytest.mark.parametrize("quotas", [{"rpm": 100}, {}])
+def test_a_rejection_of_a_call_without_a_host_pauses_the_whole_meter(cluster, quotas):
+    meter = cluster.meter(**quotas, budget=None, timeout=0)
+    with meter.call("large", input_tokens=1) as call:
+        call.report_rejection(retry_after=600)
+    assert waits(meter, FIRST)
 
 
 def test_the_keys_are_those_of_the_fixture():
-    demand = demand_of("chat", "https://a.test/v1/chat/completions", {"model": "large"}, b"", FIRST["headers"])
+    credential = pauses.credential_of(FIRST["headers"], urlsplit("https://a.test/v1/chat/completions"))
+    demand = Demand("large", 1, 1, None, server="a.test", credential=credential)
     keys = pauses.keys_for("llm", "spc_1", demand, has_own_quota=False)
     assert [each.key for each in keys] == cases("llm_charges", "pauseKeys")
 

@@ -12,7 +12,6 @@ import runstate
 from chaos.harness.waiting import eventually
 from runstate.llm import Meter, refusal_of
 from runstate.llm.adapters import exchanges
-from runstate.testing import server
 from tests.sdk.llm.test_meter import CHAT, OUTPUT_PRICE, RESERVATION, both, chat
 
 USAGE = {"prompt_tokens": 10, "completion_tokens": 20}  # 0.02 dollars at `OUTPUT_PRICE`
@@ -59,14 +58,6 @@ def test_a_budget_without_settings_must_exist_in_dollars(cluster):
     for name, error in (("euros", runstate.ConfigError), ("missing", runstate.NotFoundError)):
         with pytest.raises(error, match=name):
             post(cluster.meter(budgets={name: {}}, prices=OUTPUT_PRICE))
-
-
-def test_a_level_2_cluster_gets_two_budgets_and_no_later_fields(settlements):
-    with server(feature_level=2):
-        post(Meter("m", budgets={"a": 1, "b": 1}), chat(), replying({**USAGE, "seconds": 1}))
-        assert not {"estimated", "priceList"} & set(settlements[0])
-        with pytest.raises(runstate.ConfigError, match="more than 2 budgets needs feature level 3"):
-            post(Meter("m", budgets={"a": 1, "b": 1, "c": 1}), chat())
 
 
 def test_an_estimated_reservation_admits_a_call_that_a_strict_one_refuses(cluster):

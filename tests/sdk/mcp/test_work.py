@@ -195,7 +195,7 @@ async def test_exhausted_quota_is_a_result_and_unknown_quota_is_an_error(setting
         assert "no quota 'serach'" in await bob.error("take", quota="serach")
 
 
-def test_an_exit_returns_everything_without_using_an_attempt_at_feature_level_1():
+def test_an_exit_returns_everything_without_using_an_attempt():
     async def scenario():
         async with serving(Settings()) as first:
             await first.task_add(title="fix")
@@ -206,9 +206,8 @@ def test_an_exit_returns_everything_without_using_an_attempt_at_feature_level_1(
             task = (await second.task_next())["task"]
             assert task["attempt"] == 1
             assert (await second.task_fail(task_id=task["task_id"], error="flaky"))["ready_in_seconds"] == 60
-            assert "needs feature level 3" in await second.error("task_retry", task_id=task["task_id"])
             assert (await second.once_begin(key="report"))["state"] == "yours"
             assert (await second.lock(resources=["db"]))["acquired"]
 
-    with testing.server(feature_level=1):
+    with testing.server():
         asyncio.run(scenario())

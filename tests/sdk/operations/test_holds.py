@@ -5,11 +5,10 @@ import asyncio
 import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
-from runstate import ConfigError, Runstate, TimeoutError, UnavailableError
+from runstate import Runstate, TimeoutError, UnavailableError
 from runstate._operations import acquire
 from runstate._operations.billing.holds import acquire_hold
 from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate.testing import server
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 from tests.sdk.verbs.capacity.support import held, money, taken
@@ -137,21 +136,3 @@ def test_waiter_and_settlement_survive_the_loss_of_the_leader(crashable_cluster)
 
         asyncio.run(main())
         until(rs, SETTLED)
-
-
-def test_level_1_names_the_option_that_needs_level_2():
-    with server(feature_level=1) as memory:
-        rs = memory.client()
-        rs.setup(limits={"x": {"max": 10, "per": "day"}}, slots={"x": {"max": 1}}, budgets={"x": {"limit": 10}})
-        for option, call in [
-            ("the call", lambda: run_sync(hold(rs))),
-            ("cost=", rs.limit("x", int, cost=int)),
-            ("timeout=", rs.budget("x", int, reserve=1, timeout=1)),
-            ("on_expiry=", rs.budget("x", int, reserve=1, on_expiry="charge")),
-            ("key=", rs.limit("x", int, key="a")),
-            ("key=", rs.slots("x", int, key="a")),
-            ("key=", lambda: rs.scopes.create().quota("x").status(key="a")),
-        ]:
-            with pytest.raises(ConfigError, match=f"^{option}.*runstate cluster feature-level 2"):
-                call()
-        until(rs, NOTHING)

@@ -68,21 +68,11 @@ def test_cost_without_a_reservation_needs_no_new_work(faults, options):
         assert spent(rs) == "5.00"
 
 
-@pytest.mark.parametrize(
-    ("level", "path", "fault"),
-    [
-        (2, "/reserve", "RESOURCE_EXHAUSTED"),
-        (2, "/reserve", "OPERATIONS_EXHAUSTED"),
-        (2, "/reserve", "RATE_LIMITED"),
-        (2, "/settle", "lost response"),
-        (3, "/charge", "SPACE_SUSPENDED"),
-        (3, "/charge", "lost response"),
-    ],
-)
-def test_cost_without_a_reservation_is_retried(faults, caplog, level, path, fault):
-    with server(feature_level=level) as memory:
+@pytest.mark.parametrize("fault", ["OPERATIONS_EXHAUSTED", "RATE_LIMITED", "SPACE_SUSPENDED", "lost response"])
+def test_cost_without_a_reservation_is_retried(faults, caplog, fault):
+    with server() as memory:
         rs = memory.client()
-        block_paid_at_shutdown(rs, lambda: faults.update({path: fault}))
+        block_paid_at_shutdown(rs, lambda: faults.update({"/charge": fault}))
         assert "failed to charge 4 USD, retrying" in caplog.text
         retry(faults)
         assert spent(rs) == "5.00"
@@ -179,11 +169,8 @@ def test_retry_in_doubt_after_a_day_warns_that_it_may_charge_twice(faults, advan
 
 
 @HOLD
-@pytest.mark.parametrize(
-    ("level", "seconds", "cost", "transient"),
-    [(3, 0, 1, True), (3, 0, 0, True), (3, 3600, 1, False), (2, 0, 1, False), (None, 0, 1, True)],
-)
-def test_only_recent_reservations_are_transient(monkeypatch, advance_client, options, level, seconds, cost, transient):
+@pytest.mark.parametrize(("seconds", "cost", "transient"), [(0, 1, True), (0, 0, True), (3600, 1, False)])
+def test_only_recent_reservations_are_transient(monkeypatch, advance_client, options, seconds, cost, transient):
     bodies, send = [], Space.request
 
     def request(space, method, path, body=None, **more):
@@ -192,7 +179,7 @@ def test_only_recent_reservations_are_transient(monkeypatch, advance_client, opt
         return send(space, method, path, body, **more)
 
     monkeypatch.setattr(Space, "request", request)
-    with server(feature_level=level) as memory, memory.client().budget("x", reserve=1, limit=9, **options) as call:
+    with server() as memory, memory.client().budget("x", reserve=1, limit=9, **options) as call:
         call.report_cost(cost)
         advance_client(seconds)
     assert ["transient" in body for body in bodies] == [transient]

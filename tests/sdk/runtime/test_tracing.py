@@ -145,13 +145,14 @@ def test_durable_wait_is_no_error_but_a_timeout_is(memory_server, exporter):
 
 def test_job_without_a_context_starts_its_own_trace(exporter):
     exporter.clear()
-    with server(feature_level=3) as older, trace.get_tracer("program").start_as_current_span("main"):
-        client = older.client()
+    with server() as memory:
+        client = memory.client()
         count = client.queue("count", len)
+        job = count.send("tides")  # outside any span
 
         async def serve_one():
             worker = asyncio.create_task(client.aserve())
-            await count.acall("tides")
+            await job.aresult()
             worker.cancel()
             await asyncio.wait([worker])
 

@@ -247,27 +247,6 @@ def test_agent_without_model_text_shows_only_what_it_writes(client, name):
     assert "PRIVATE" not in all_bytes(job)
 
 
-def test_level_7_streams_text_alone_and_refuses_what_could_leak(name, caplog):
-    @step(stream=False)
-    async def screen():
-        await chat.reply_with(content="PRIVATE")
-        await chat.queue.asend(2)
-
-    async def program():
-        await chat.reply_with(reasoning="Hm", content="Hi", tool_calls=calls("refund"))
-        with pytest.raises(ConfigError, match="sending a job from a step with stream=False needs feature level 8"):
-            await screen()
-
-    with server(feature_level=7) as made:
-        chat = Support(made.client(), name)
-        job = chat.run(program, stream=EVERYTHING)
-        assert page_of(job.stream()) == ["Hi"]
-        assert b'"delta":"Hi"' in b"".join(runstate.sse(job, format="ai-sdk"))
-        assert "no reasoning and no tools until" in caplog.text
-        with pytest.raises(ConfigError, match="reading a stream's status needs feature level 8"):
-            next(job.stream(status=True))
-
-
 @pytest.mark.parametrize("omitted", ["reasoning", "tools"])
 @pytest.mark.parametrize("format", ["ai-sdk", "ag-ui"])
 def test_route_can_leave_out_what_a_chat_format_sends_by_default(client, name, format, omitted):

@@ -14,10 +14,9 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RateLimitError, RetryLater, step
 from runstate._operations.streams import outbox
 from runstate._session.session import Space
-from runstate.testing import server
 from tests.sdk.durable.scene import define, until, wait_for
 from tests.sdk.durable.test_model_calls import REPLY
-from tests.sdk.streams.chat import CUT, Chat, page_of
+from tests.sdk.streams.chat import CUT, page_of
 from tests.sdk.support.workers import serving
 
 
@@ -445,17 +444,6 @@ def test_full_stream_warns_and_the_job_goes_on(chat, caplog):
     assert ([each.kind for each in pieces].count("incomplete"), pieces[-1].kind) == (1, "incomplete")
     assert chat.job.result() == "done"
     assert sum("limit of 4 MiB" in each for each in caplog.messages) == 1
-
-
-def test_job_runs_without_a_stream_below_feature_level_7(name, caplog):
-    with server(feature_level=6) as made:
-        chat = Chat(made.client(), name, False)
-        job = chat.start(lambda: chat.say("Hi"))
-        with serving(chat.client):
-            job.result(HANG_SECONDS)
-        assert "Until then, jobs run without a stream" in caplog.text
-        with pytest.raises(ConfigError, match="needs feature level 7"):
-            next(job.stream())
 
 
 @pytest.mark.parametrize("options", [{"stream": True}, {"stream": "yes", "durable": True}])

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import aiohttp
 import pytest
 from aiohttp import web
 
@@ -15,6 +14,7 @@ from runstate import AsyncRunstate, ConflictError, RateLimitError, Runstate, Val
 from runstate._runtime.loop import run_async
 from runstate._transport.coalescing import Coalescer
 from runstate._transport.http import HttpClient, Response
+from runstate._transport.retrying import FEATURE_LEVEL
 from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 
@@ -39,8 +39,13 @@ def together(proxy: Proxy) -> list[int]:
 
 @asynccontextmanager
 async def serving(handler: Callable[[web.Request], Awaitable[web.Response]]) -> AsyncIterator[str]:
-    """Yield the URL of a server that passes every request to this handler."""
+    """Yield the URL of a server that passes the client's level check, and gives all other requests to this handler."""
+
+    async def whoami(_: web.Request) -> web.Response:
+        return web.json_response({}, headers={"X-Feature-Level": str(FEATURE_LEVEL)})
+
     application = web.Application()
+    application.router.add_get("/v1/whoami", whoami)
     application.router.add_route("*", "/{path:.*}", handler)
     runner = web.AppRunner(application)
     await runner.setup()
@@ -134,32 +139,6 @@ def test_cancelling_a_call_does_not_affect_its_batch(memory_server: Server, prox
             assert all(isinstance(reply, asyncio.CancelledError) for reply in replies[:3])
 
     asyncio.run(main())
-
-
-def test_batching_stops_if_the_server_does_not_support_it(memory_server: Server) -> None:
-    asked: list[str] = []
-
-    async def older(request: web.Request) -> web.Response:
-        asked.append(request.path.rpartition("/")[2])
-        if asked[-1] == "batch":
-            return web.json_response({"error": {"code": "NOT_FOUND", "message": "there is no such path"}}, status=404)
-        names = ("Authorization", "Content-Type", "Idempotency-Key")
-        headers = {name: request.headers[name] for name in names if name in request.headers}
-        async with (
-            aiohttp.ClientSession(headers=headers) as session,
-            session.request(request.method, memory_server.url + request.path, data=await request.read()) as answer,
-        ):
-            return web.Response(status=answer.status, body=await answer.read(), content_type="application/json")
-
-    async def main() -> None:
-        async with serving(older) as url, AsyncRunstate(**options(memory_server, url)) as client:
-            run = (await client.scopes.create()).id
-            for round_ in range(2):
-                replies = await at_once([claim(client, run, f"{round_}-{n}") for n in range(MANY)])
-                assert [reply.status for reply in replies] == [201] * MANY
-
-    asyncio.run(main())
-    assert (asked.count("batch"), asked.count("claims")) == (1, 2 * MANY)
 
 
 def test_large_writes_share_batches_that_a_node_always_accepts() -> None:

@@ -36,20 +36,20 @@ def decorators(rs, number):
     assert ask(number) == number
 
 
-def run(work, feature_level, expected):
+def run(work):
     def client(server):
         with Runstate(api_key=server.api_key, space_id=server.space_id, endpoints=server.url) as rs:
             for number in range(CALLS):
                 work(rs, number)
             stored = server.replica.machine.store.rows(RESPONSES)
             eventually(
-                lambda: expected(len(stored)),
+                lambda: len(stored) < BATCH_KEYS,
                 within_seconds=BEFORE_EXPIRY_SECONDS,
                 what=lambda: f"{len(stored)} are stored",
             )
 
     async def main():
-        server = MemoryServer(feature_level)
+        server = MemoryServer()
         await server.start()
         try:
             await asyncio.to_thread(client, server)
@@ -67,9 +67,4 @@ def _small_batches(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("work", [claim, delivery, decorators])
 def test_less_than_one_batch_of_responses_stays_stored(work):
-    run(work, None, lambda stored: stored < BATCH_KEYS)
-
-
-def test_a_level_1_cluster_keeps_all_responses_without_warnings(caplog):
-    run(claim, 1, lambda stored: stored == CALLS)
-    assert caplog.records == []
+    run(work)

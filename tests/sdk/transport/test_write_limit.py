@@ -127,9 +127,3 @@ def test_closing_the_client_fails_waiting_writes() -> None:
 
     assert [(type(e), e.outcome_unknown) for e in run([node], work)[1:]] == [(UnavailableError, False)] * 2
     assert len(node.requests) == 1
-
-
-def test_first_calls_share_one_request_for_the_feature_level() -> None:
-    node = Node()
-    assert run([node], lambda space: asyncio.gather(space.feature_level(), space.feature_level())) == [1, 1]
-    assert len(node.requests) == 1

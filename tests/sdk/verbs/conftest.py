@@ -9,14 +9,13 @@ from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
 from runstate.testing import server
 from runstate.verbs.queues.attempt import Attempt
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.sdk.support.settings import options
 
 
-@pytest.fixture(params=[1, FEATURE_LEVEL], ids=["level 1", "current level"])
-def each_level(request: pytest.FixtureRequest) -> Iterator[Runstate]:
+@pytest.fixture
+def fresh() -> Iterator[Runstate]:
     """A client of an empty in-memory server."""
-    with server(feature_level=request.param) as made:
+    with server() as made:
         yield made.client()
 
 

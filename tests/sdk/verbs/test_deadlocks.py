@@ -62,16 +62,16 @@ def errors_of(*calls):
         return [error for future in [pool.submit(call) for call in calls] if (error := future.exception(HANG_SECONDS))]
 
 
-def test_one_call_chain_is_detected_at_both_levels(each_level):
-    @each_level.once
+def test_one_call_chain_is_detected(fresh):
+    @fresh.once
     def again(number):
         return again(number)
 
-    @each_level.once
+    @fresh.once
     async def fan_out(number):
         return await asyncio.gather(fan_out(number))
 
-    @each_level.slots("pair", max=2)
+    @fresh.slots("pair", max=2)
     def descend():
         descend()
 
@@ -81,7 +81,7 @@ def test_one_call_chain_is_detected_at_both_levels(each_level):
         asyncio.run(fan_out(1))
     with pytest.raises(DeadlockError, match="pool 'pair'"):
         descend()
-    run = each_level.scopes.create()
+    run = fresh.scopes.create()
     with run.claim("a/b"), pytest.raises(DeadlockError, match="claim 'a/b'"):
         run.claim("a/b").acquire(wait=True)
     run.claim("a/b").acquire().release()  # the claim did not pass to the failed waiter
@@ -97,27 +97,27 @@ def test_slots_deadlock_only_within_one_key(client, name):
         fetch("a", "b", "a")
 
 
-def test_a_job_that_waits_for_itself_fails_at_both_levels(each_level):
-    @each_level.queue("jobs", attempts=1)
+def test_a_job_that_waits_for_itself_fails(fresh):
+    @fresh.queue("jobs", attempts=1)
     def job(number):
         return job(number)
 
-    with serving(each_level), pytest.raises(TaskFailedError, match="DeadlockError: deadlock: "):
+    with serving(fresh), pytest.raises(TaskFailedError, match="DeadlockError: deadlock: "):
         job.send(1).result(HANG_SECONDS)
 
 
-def test_a_handler_that_takes_the_slot_of_its_own_job_fails_at_both_levels(each_level):
-    each_level.setup(slots={"gpu": {"max": 1}})
+def test_a_handler_that_takes_the_slot_of_its_own_job_fails(fresh):
+    fresh.setup(slots={"gpu": {"max": 1}})
 
-    @each_level.queue("jobs", slots="gpu", attempts=1)
-    @each_level.slots("gpu")
+    @fresh.queue("jobs", slots="gpu", attempts=1)
+    @fresh.slots("gpu")
     def job(number):
         return number
 
-    with serving(each_level):
+    with serving(fresh):
         with pytest.raises(TaskFailedError, match=r"deadlock: .*pool 'gpu'"):
             job.send(1).result(HANG_SECONDS)
-        status = each_level.scopes.create().pool("gpu").status()
+        status = fresh.scopes.create().pool("gpu").status()
     assert (status["waiting"], status["unitsInUse"]) == (0, 0)
 
 

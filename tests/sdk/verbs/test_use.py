@@ -10,13 +10,11 @@ from decimal import Decimal
 
 import pytest
 
-import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, context, use
 from runstate._runtime.loop import run_sync
 from runstate._session.session import Space
 from runstate.llm import Meter
-from runstate.testing import server
 from runstate.verbs import runs
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
@@ -249,16 +247,3 @@ def test_worker_keeps_nothing_of_its_requests(client, name, fast_polls):
         assert serve(1) == serve(20)
         # A connection or a timer keeps the context in which it was created.
         eventually(lambda: gc.collect() >= 0 and len(entered) <= 6, what="the runs are freed")
-
-
-def test_older_cluster_rejects_only_what_it_lacks():
-    with server(feature_level=2) as memory:
-        rs = memory.client()
-        with use(rs.child()) as request:
-            assert runstate.once(where)() == request.run_id()
-            for call in (lambda: rs.queue("q").send(1), lambda: rs.queue("q").gather([1]), rs.child(key=1).run_id):
-                with pytest.raises(ConfigError, match="feature level 3"):
-                    call()
-        for call in (rs.once(where, ttl=1), lambda: rs.queue("q", ttl=1).send(1)):
-            with pytest.raises(ConfigError, match=r"ttl=.*feature level 3"):
-                call()

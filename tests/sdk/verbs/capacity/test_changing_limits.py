@@ -122,18 +122,6 @@ def test_currency_and_scale_cannot_be_updated(rs, other) -> None:
     assert current(rs)[2] == "60.00"
 
 
-def test_level_1_creates_and_checks_but_refuses_an_update() -> None:
-    with server(feature_level=1) as old:
-        rs = old.client(run="changes")
-        set_all(rs, 60, update=True)
-        set_all(rs, 60, update=True)
-        with pytest.raises(ConfigError, match=r"updating limit 'search' .* `runstate cluster feature-level 2`"):
-            set_all(rs, 120, update=True)
-        with pytest.raises(ConflictError, match="max=60, not max=120"):
-            use_all(rs, 120)
-        assert current(rs) == (60, 60, "60.00")
-
-
 @pytest.mark.parametrize(
     ("queues", "fault"),
     [

@@ -20,21 +20,14 @@ from runstate import (
     report_cost,
 )
 from runstate.testing import Server, server
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.sdk.support.workers import serving
 
 PRICED: dict[str, Any] = {"name": "llm", "reserve": 0.004, "cost": lambda _: 0.0004}
-BOTH_LEVELS = pytest.mark.parametrize("level", [1, FEATURE_LEVEL])
 
 
 @pytest.fixture
-def level() -> int:
-    return FEATURE_LEVEL
-
-
-@pytest.fixture
-def memory(level: int) -> Iterator[Server]:
-    with server(feature_level=level) as made:
+def memory() -> Iterator[Server]:
+    with server() as made:
         yield made
 
 
@@ -55,17 +48,13 @@ def spent(rs: Runstate, name: str = "llm") -> str:
 
 
 @pytest.mark.parametrize("kind", [float, str, Decimal])
-@pytest.mark.parametrize(("level", "calls", "total"), [(FEATURE_LEVEL, 23, "0.092"), (1, 10, "0.10")])
-def test_sub_cent_costs_exhaust_a_budget(
-    rs: Runstate, kind: type, level: int, calls: int, total: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_sub_cent_costs_exhaust_a_budget(rs: Runstate, kind: type) -> None:
     ask = rs.budget("llm", lambda: "0.004", reserve=0.01, cost=kind)
-    for _ in range(calls):
+    for _ in range(23):
         ask()
     with pytest.raises(BudgetExceededError):
         ask()
-    assert spent(rs) == total
-    assert caplog.text.count("runstate cluster feature-level 2") == (level == 1)
+    assert spent(rs) == "0.092"
 
 
 @pytest.mark.slow
@@ -113,7 +102,6 @@ def test_charge_by_outcome(
     assert spent(rs) == charge
 
 
-@BOTH_LEVELS
 def test_calls_cancelled_in_flight_exhaust_a_budget(rs: Runstate) -> None:
     @rs.budget("llm", reserve=0.04)
     async def ask() -> None:
@@ -147,7 +135,6 @@ def test_a_stored_result_of_an_inner_once_is_free(rs: Runstate) -> None:
     assert spent(rs) == "0.0008"
 
 
-@BOTH_LEVELS
 @pytest.mark.parametrize("duration", ["2h", "3d"])
 @pytest.mark.parametrize("stopped", [False, True])
 def test_a_call_that_outlasts_its_reservation_and_lease_is_charged(
@@ -190,7 +177,6 @@ def test_jobs_that_gather_no_longer_needs_are_charged(rs: Runstate, memory: Serv
     assert spent(rs) == charge
 
 
-@BOTH_LEVELS
 @pytest.mark.parametrize("decorated", [False, True])
 def test_a_thread_left_running_at_shutdown_is_charged(
     rs: Runstate, decorated: bool, monkeypatch: pytest.MonkeyPatch
@@ -241,7 +227,6 @@ def test_a_budget_that_only_one_side_declares_is_charged(rs: Runstate, declared_
     assert spent(rs) == "0.004"
 
 
-@BOTH_LEVELS
 def test_different_budgets_of_producer_and_worker_are_both_enforced(
     rs: Runstate, memory: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -270,16 +255,10 @@ def test_reports_go_to_the_budgets_of_the_innermost_function(rs: Runstate) -> No
         report_cost(1)
 
 
-@pytest.mark.parametrize(
-    ("level", "amounts"), [(FEATURE_LEVEL, ("0.025", "0.0004", "0.0246")), (1, ("0.03", "0.01", "0.02"))]
-)
-def test_handles_reserve_and_settle_sub_cent_amounts(rs: Runstate, level: int, amounts: tuple[str, ...]) -> None:
+def test_handles_reserve_and_settle_sub_cent_amounts(rs: Runstate) -> None:
     budget = rs.scopes.create().budget("llm")
     held = budget.reservation(budget.reserve(amount="0.025").id)
-    assert (held.reserved, held.settle(amount=0.0004, usage_key="a")["charged"], held.reserved) == amounts
-    if level == 1:
-        with pytest.raises(ConfigError, match="runstate cluster feature-level 2"):
-            held.settle(amount=1, usage_key="b", final=True)
-    else:
-        held.settle(amount=1, usage_key="b", final=True)
-        assert spent(rs) == "1.0004"
+    amounts = (held.reserved, held.settle(amount=0.0004, usage_key="a")["charged"], held.reserved)
+    assert amounts == ("0.025", "0.0004", "0.0246")
+    held.settle(amount=1, usage_key="b", final=True)
+    assert spent(rs) == "1.0004"

@@ -175,12 +175,12 @@ def test_limit_programs_of_released_clients_run(shared_space: Space, tmp_path: P
     until_waiting(shared_space, "ends", 0)
 
 
-def test_mode_is_declared_and_checked(each_level):
-    each_level.limit("x", int, max=5, per="minute", mode="token_bucket")()
-    each_level.limit("x", int, max=5, per="minute")()
+def test_mode_is_declared_and_checked(fresh):
+    fresh.limit("x", int, max=5, per="minute", mode="token_bucket")()
+    fresh.limit("x", int, max=5, per="minute")()
     with pytest.raises(ConflictError, match=r"with mode='TOKEN_BUCKET', not mode='SLIDING'.*update=True\)`\.$"):
-        each_level.setup(limits={"x": {"max": 5, "per": "minute", "mode": "SLIDING"}})
+        fresh.setup(limits={"x": {"max": 5, "per": "minute", "mode": "SLIDING"}})
     with pytest.raises(ConfigError, match="mode: must be one of FIXED, SLIDING, TOKEN_BUCKET"):
-        each_level.limit("x", max=5, per="minute", mode="leaky")
+        fresh.limit("x", max=5, per="minute", mode="leaky")
     with pytest.raises(ConfigError, match="requires both max and per"):
-        each_level.limit("x", mode="SLIDING")
+        fresh.limit("x", mode="SLIDING")

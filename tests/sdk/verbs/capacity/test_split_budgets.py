@@ -50,16 +50,6 @@ def test_declarations_give_the_same_fields_in_both_sdks() -> None:
             parse_budget(declaration, "it")
 
 
-def test_level_2_has_periods_but_no_keys() -> None:
-    with server(feature_level=2) as old:
-        rs = old.client()
-        rs.setup(budgets={"llm": {"limit": 1, "per": "day", "warn_at": 1}})
-        with pytest.raises(ConfigError, match="per=\"run\" of budget 'x' needs feature level 3"):
-            rs.budget("x", len, reserve=1, limit=1, per="run")("")
-        with pytest.raises(ConfigError, match="by= of budget 'x' needs feature level 3"):
-            rs.budgets.ensure("x", currency="USD", scale=2, limit=1, by="customer")
-
-
 def test_conflicts_use_the_options_and_their_remedies_work(rs, caplog) -> None:
     for declared, message, flags in [
         (

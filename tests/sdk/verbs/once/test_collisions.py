@@ -11,15 +11,14 @@ import pydantic
 import pytest
 
 from runstate import OnceFailedError, Runstate
-from runstate.testing import server
 from tests.sdk.support.workers import serving
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:once. different calls named")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def rs(each_level: Runstate) -> Runstate:
-    return each_level
+def rs(fresh: Runstate) -> Runstate:
+    return fresh
 
 
 def fetch_in(module: str, source: str = "def fetch(topic): return __name__") -> Any:
@@ -166,13 +165,6 @@ def test_counters_and_logs_cause_no_warning(rs: Runstate) -> None:
         return count
 
     assert [(rs.once(work)(), rs.once(account.invoices)()) for _ in range(2)] == [(1, "acme")] * 2
-
-
-def test_a_collision_at_level_1_names_the_command() -> None:
-    with server(feature_level=1) as old:
-        logged = old.client().once(lambda *args, **_: len(args), name="logged")
-        with pytest.warns(UserWarning, match="runstate cluster feature-level 2"):
-            assert [logged({"a": 1}), logged(a=1), logged(a=1)] == [1, 0, 0]
 
 
 def test_large_integers_stay_exact_in_keys_inputs_and_results(rs: Runstate) -> None:

@@ -113,10 +113,10 @@ def test_warns_when_a_context_that_is_left_out_carries_data(client: Runstate) ->
     assert client.once(research, key=lambda ctx, company: f"{ctx.deps}:{company}")(live("bob"), "acme") == "bob"
 
 
-def test_control_flow_exceptions_use_no_attempt(each_level: Runstate) -> None:
+def test_control_flow_exceptions_use_no_attempt(fresh: Runstate) -> None:
     errors = [*[ModelRetry()] * 25, LookupError(), ModelRetry(), LookupError()]
 
-    @each_level.once(attempts=2, lease="10m")
+    @fresh.once(attempts=2, lease="10m")
     def research():
         raise errors.pop(0)
 

@@ -16,9 +16,9 @@ REFUSALS = 25  # more than the lease expiries that fail a key
 
 
 @pytest.fixture
-def rs(each_level: Runstate) -> Runstate:
-    each_level.setup(budgets={"llm": {"limit": 1}})
-    return each_level
+def rs(fresh: Runstate) -> Runstate:
+    fresh.setup(budgets={"llm": {"limit": 1}})
+    return fresh
 
 
 def refused(rs: Runstate, call: Callable[[], object], times: int) -> None:

@@ -111,14 +111,13 @@ def test_poll_reports_a_stop_to_a_call_without_a_lease(client, name, checks):
     assert (str(search()), checks.reads) == ("it is cancelled", [])
 
 
-@pytest.mark.parametrize(("level", "polls"), [(5, 0), (6, 1)], ids=["older cluster", "refused poll"])
-def test_client_without_a_poll_reads_periodically(name, checks, level, polls):
+def test_client_whose_poll_is_refused_reads_periodically(name, checks):
     checks.refuses = True
-    with server(feature_level=level) as local, local.client() as client:
+    with server() as local, local.client() as client:
         think, reasons = waiting_queue(client, name)
         with serving(client):
             job = think.send("long")
             eventually(lambda: sum("/scopes/" in read for read in checks.reads) >= 5, what="reads of the run")
             job.cancel("the user left")
             assert "the user left" in reason_of(reasons, "long")
-    assert len(checks.polls) == polls
+    assert len(checks.polls) == 1

@@ -10,7 +10,6 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, TaskFailedError
-from runstate.testing import server
 from runstate.verbs.queues import failed_jobs
 from tests.sdk.support.workers import serving
 
@@ -205,11 +204,3 @@ def test_forget_waits_for_a_running_call(client):
         forgetting = pool.submit(slow.forget)
         threading.Timer(0.2, release.set).start()
         assert (first.result(BEFORE_EXPIRY_SECONDS), forgetting.result(BEFORE_EXPIRY_SECONDS), slow()) == (1, True, 2)
-
-
-def test_feature_level_1_gets_a_clear_error():
-    with server(feature_level=1) as made:
-        queue, once = made.client().queue("q"), made.client().once(len)
-        for call in (queue.send(1).retry, queue.failed, queue.retry_failed, lambda: once.forget("a")):
-            with pytest.raises(ConfigError, match="runstate cluster feature-level 2"):
-                call()

@@ -279,15 +279,15 @@ def test_progress_on_a_terminal(worker: Runstate, name: str, monkeypatch: pytest
 
 @pytest.mark.parametrize(("numbers", "expected"), [([0, 1, 1], [1, 1]), ([0, 1, 2, 3, 3], [1, 2])])
 def test_failed_job_does_not_end_a_gather_with_duplicate_inputs(
-    each_level: Runstate, numbers: list[int], expected: list[int], caplog: pytest.LogCaptureFixture
+    fresh: Runstate, numbers: list[int], expected: list[int], caplog: pytest.LogCaptureFixture
 ) -> None:
-    @each_level.queue("q", attempts=1, concurrency=1)
+    @fresh.queue("q", attempts=1, concurrency=1)
     async def work(number: int) -> int:
         if number == 0:
             raise ValueError("a bad one")
         return number
 
-    with serving(each_level):
+    with serving(fresh):
         assert (
             work.gather(numbers, need=2, accept=lambda result, _: result in expected, timeout=BEFORE_EXPIRY_SECONDS)
             == expected

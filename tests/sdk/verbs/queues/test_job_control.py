@@ -12,7 +12,6 @@ from runstate import ConfigError, JobStatus, NotFoundError, RateLimitError, Task
 from runstate._session import cancellations
 from runstate._transport.retrying import Transport
 from runstate.keys import hash_args
-from runstate.testing import server
 from tests.sdk.support.workers import serving
 
 
@@ -114,30 +113,6 @@ def test_handle_rejects_an_unknown_job_and_one_of_another_queue(client, name):
     with pytest.raises(NotFoundError, match="the ID is wrong"):
         client.queue(name).job("tsk_0").cancel()
     assert client.queue(name).job(job.id).status().state == "delayed"
-
-
-def test_older_cluster_gets_no_request_that_needs_level_3(polls):
-    with server(feature_level=2) as old:
-        client = old.client()
-        queue = client.queue("q", lambda seconds: asyncio.sleep(seconds))
-        with serving(client):
-            job = queue.send(0.1)
-            job.result(HANG_SECONDS)
-        assert (job.status().state, polls) == ("succeeded", [])
-        run = client.scope(client.run_id())
-        for call in (
-            job.wake,
-            job.cancel,
-            run.task(job.id).wake,
-            lambda: client.queue("q", partition=str).send(1),
-            lambda: queue.schedule("nightly", every="1d"),
-            lambda: queue.unschedule("nightly"),
-            lambda: queue.gather([1], name="parts"),
-            lambda: client.emit("progress"),
-            lambda: run.timers.create(name="report", every_seconds=60, update=True),
-        ):
-            with pytest.raises(ConfigError, match="needs feature level 3"):
-                call()
 
 
 def test_events_are_those_of_the_handler_until_the_job_ends(client, name):

@@ -41,13 +41,13 @@ def test_worker_is_quiet_if_producers_declare_its_options(client, name, caplog, 
     assert not caplog.messages
 
 
-def test_worker_with_a_label_logs_no_preview_of_the_input(each_level, caplog):
+def test_worker_with_a_label_logs_no_preview_of_the_input(fresh, caplog):
     def refuse(login):
         raise NonRetryableError("locked")
 
-    each_level.queue("logins", refuse, label=user)
-    with serving(each_level), pytest.raises(TaskFailedError):
-        each_level.queue("logins")(LOGINS[0])
+    fresh.queue("logins", refuse, label=user)
+    with serving(fresh), pytest.raises(TaskFailedError):
+        fresh.queue("logins")(LOGINS[0])
     assert "locked" in caplog.text
     assert "hunter2" not in caplog.text
 

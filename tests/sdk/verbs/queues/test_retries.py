@@ -78,10 +78,10 @@ def test_the_retry_delay_of_the_queue_applies_unless_backoff_is_given(client, na
             assert low <= next_delay_ms(events) <= high
 
 
-def test_backoff_works_at_each_feature_level(each_level):
-    queue = each_level.queue("q", fail, backoff=Backoff(99.5, jitter=False))
-    events = each_level.events(types=["task.retried"])
-    with serving(each_level):
+def test_backoff_sets_the_delay_of_the_retry(fresh):
+    queue = fresh.queue("q", fail, backoff=Backoff(99.5, jitter=False))
+    events = fresh.events(types=["task.retried"])
+    with serving(fresh):
         queue.send("a", delay="1ms")
         assert next_delay_ms(events) in (99_500, 100_000)
 

@@ -7,8 +7,7 @@ import threading
 import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
-from runstate import ConfigError, RetryLater, TaskFailedError, context, report_cost
-from runstate.testing import server
+from runstate import ConfigError, RetryLater, context, report_cost
 from tests.sdk.support.workers import serving
 from tests.sdk.verbs.capacity.support import held, money
 from tests.sdk.verbs.capacity.support import rs as rs
@@ -86,16 +85,3 @@ def test_delay_is_validated_and_survives_copying():
     assert copy.deepcopy(RetryLater("1h")).seconds == 3600
     with pytest.raises(ConfigError, match="RetryLater: must be at most 365 days"):
         RetryLater("366d")
-
-
-def test_attempt_fails_with_the_remedy_below_level_3(caplog):
-    with server(feature_level=2) as old:
-        client = old.client()
-
-        @client.queue("research", attempts=1)
-        def research(_):
-            raise RetryLater("3d")
-
-        with serving(client), pytest.raises(TaskFailedError, match="RetryLater needs feature level 3"):
-            research("a")
-    assert "RetryLater needs feature level 3" in caplog.text

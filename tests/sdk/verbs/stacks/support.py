@@ -91,9 +91,9 @@ class World:
 
 @contextmanager
 def world(
-    order: Sequence[str] = FOUR, kind: str = "sync", *, level: int | None = None, timeout: float = BEFORE_EXPIRY_SECONDS
+    order: Sequence[str] = FOUR, kind: str = "sync", *, timeout: float = BEFORE_EXPIRY_SECONDS
 ) -> Iterator[World]:
-    with server(feature_level=level) as made, pytest.MonkeyPatch.context() as patch:
+    with server() as made, pytest.MonkeyPatch.context() as patch:
         # No option sets the lease of a hold. Merged requests use the constant, and single ones the default argument.
         patch.setattr(holds, "LEASE_SECONDS", HOLD_LEASE_SECONDS)
         patch.setitem(holds.acquire_hold.__kwdefaults__, "lease_seconds", HOLD_LEASE_SECONDS)

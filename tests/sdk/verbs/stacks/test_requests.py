@@ -51,12 +51,6 @@ def test_holds_and_failures_are_merged(writes):
         assert writes == MERGED
 
 
-def test_level_1_sends_single_requests(writes):
-    with world(level=1) as w:
-        requests = sent(writes, w.call)
-        assert requests == [*SINGLE_BEGINS, "budgets/settle", "budgets/void", "grants/release", "once/complete"]
-
-
 def test_a_known_result_declares_nothing_and_calls_no_inner_callback(writes):
     def research(topic):
         raise AssertionError("the result is known")
