@@ -8,6 +8,8 @@ import json
 from collections.abc import Iterable
 from typing import Any
 
+lazy import yaml
+
 from runstate_api.dispatch.operations import OperationEndpoint
 from runstate_api.dispatch.queries import QueryEndpoint
 from runstate_api.http.endpoint import Endpoint
@@ -17,7 +19,6 @@ from runstate_api.http.response import JSON, Page
 from runstate_api.http.router import fields_of
 from runstate_api.openapi import responses
 from runstate_api.openapi.schemas import DescribedSchema, Schemas
-from runstate_api.openapi.yaml_writer import yaml_text
 from runstate_api.validation.decoders import OperationDecoder
 from runstate_statemachine.core.declarations import EVENT_TYPES, WORK_OR_READ, Access, Operation, Query
 from runstate_statemachine.schema import errors
@@ -199,4 +200,6 @@ class OpenApiPages:
     def _render(self) -> tuple[Page, Page]:
         described = document(self._endpoints)
         text = json.dumps(described, ensure_ascii=False, separators=(",", ":"))
-        return Page(200, JSON, text.encode()), Page(200, YAML, yaml_text(described).encode())
+        # The copy shares no objects, which PyYAML would write as aliases.
+        as_yaml = yaml.safe_dump(json.loads(text), sort_keys=False, allow_unicode=True, encoding="utf-8")
+        return Page(200, JSON, text.encode()), Page(200, YAML, as_yaml)

@@ -19,7 +19,7 @@ HEADERS = {
     "X-Raft-Index": "For a write, `index/position` of its log entry. For a read, `index/0` of the state that was read.",
     "X-Raft-Leader": "The URL of the leader.",
     "X-Raft-Members": "The members, as comma-separated `ID=URL`, or `ID` if the URL is unknown. Absent from a stream.",
-    "X-Feature-Level": "The cluster's feature level. If absent, the level is 1.",
+    "X-Feature-Level": "The cluster's feature level.",
     "Date": "The cluster's time, or the node's own on a streamed response. A proxy may replace it with its own.",
     "X-Cluster-Date": "The cluster's time, in the format of Date. Absent from a streamed response.",
     "Retry-After": "How long to wait before retrying, rounded up to whole seconds, from 1 to 30, if known.",

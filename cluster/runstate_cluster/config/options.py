@@ -75,7 +75,7 @@ def from_file(options: Options, path: Path, problems: list[str]) -> dict[str, Ra
             raise ConfigError(
                 f"config = {str(path)!r}: is larger than {FILE_BYTES_MAX} bytes; specify a TOML file of node options"
             )
-        content = tomllib.loads(text := decode_text(data))
+        content = tomllib.loads(decode_text(data))
     except OSError as error:
         raise ConfigError(
             f"config = {str(path)!r}: cannot be read: {error.strerror}; specify a readable TOML file"
@@ -83,21 +83,12 @@ def from_file(options: Options, path: Path, problems: list[str]) -> dict[str, Ra
     except EncodingError as error:
         raise ConfigError(f"config = {str(path)!r}: {error}") from None
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"config = {str(path)!r}: is not valid TOML: {error}{_invisible_character(text)}") from None
+        raise ConfigError(f"config = {str(path)!r}: is not valid TOML: {error}") from None
     except RecursionError:
         raise ConfigError(f"config = {str(path)!r}: is nested too deeply") from None
     origin, folder = f"file {path}", path.resolve().parent
     problems += [f"{name} ({origin}): {_unknown(name, list(options))}" for name in content if name not in options]
     return {name: RawValue(value, origin, folder) for name, value in content.items() if name in options}
-
-
-def _invisible_character(text: str) -> str:
-    """Return a note on the first character that an editor would not show, such as a pasted no-break space, or ""."""
-    for number, line in enumerate(text.replace("\r\n", "\n").split("\n"), 1):
-        for character in line:
-            if character != "\t" and not character.isprintable():
-                return f"; line {number} contains the invisible character U+{ord(character):04X}"
-    return ""
 
 
 def from_environment(options: Options, environ: Mapping[str, str], problems: list[str]) -> dict[str, RawValue]:

@@ -1,10 +1,8 @@
-"""Decode the text files that operators write, as editors and shells on any platform save them."""
+"""Decode the text files that operators write. They are UTF-8, with or without a byte order mark."""
 
-import codecs
-from contextlib import suppress
 from pathlib import Path
 
-_UTF_16 = "is encoded as UTF-16 or UTF-32; save it as UTF-8"
+NOT_UTF_8 = "is not UTF-8 text. Save it as UTF-8."
 
 
 class EncodingError(ValueError):
@@ -13,13 +11,10 @@ class EncodingError(ValueError):
 
 def decode_text(data: bytes) -> str:
     """Decode UTF-8 with or without a byte order mark. Raises EncodingError."""
-    if _is_wide(data):
-        raise EncodingError(_UTF_16)
     try:
         return data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise EncodingError(f"is not UTF-8 text (line {line}); save it as UTF-8") from None
+    except UnicodeDecodeError:
+        raise EncodingError(NOT_UTF_8) from None
 
 
 def key_lines(data: bytes) -> list[str]:
@@ -31,12 +26,10 @@ def key_lines(data: bytes) -> list[str]:
 def encoding_problem(*paths: Path) -> str:
     """Return why a library may have failed to parse one of these PEM files, or "" if their encoding is right."""
     for path in paths:
-        with suppress(OSError), path.open("rb") as file:
-            if _is_wide(file.read(4)):
-                return f"{path} {_UTF_16}"
+        try:
+            decode_text(path.read_bytes())
+        except EncodingError as error:
+            return f"{path} {error} Its format must be PEM."
+        except OSError:  # the library's own error says more
+            continue
     return ""
-
-
-def _is_wide(data: bytes) -> bool:
-    """Return whether the data starts like UTF-16 or UTF-32: with a byte order mark, or with a padded character."""
-    return data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in data[:2]

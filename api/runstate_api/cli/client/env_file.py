@@ -1,15 +1,16 @@
 """Read and write `DIR/env`, which holds the endpoints and keys of a local cluster.
 
 Its `NAME=value` lines can be sourced by a shell or used as a container's env file. The file contains secrets, so only
-its owner can read it. It is replaced atomically, so readers never see a partial file. The SDK parses the
-lines. It is slow to import, so it is loaded only if the file exists.
+its owner can read it. It is replaced atomically, so readers never see a partial file.
 """
 
-import codecs
+import io
 import os
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
+
+lazy from dotenv import dotenv_values
 
 from runstate_api.cli.core.errors import CommandError
 from runstate_cluster.runtime.filesystem import sync_file
@@ -28,27 +29,28 @@ NAME = "env"
 def read_environment_file(path: Path) -> dict[str, str]:
     """Return the file's variables, or {} if it does not exist.
 
-    Raises OSError if it is unreadable, and CommandError if its encoding is not supported.
+    Raises OSError if it is unreadable, and CommandError if it is not UTF-8.
     """
     try:
-        data = path.read_bytes()
+        text = decode_text(path.read_bytes())
     except FileNotFoundError:
         return {}
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as PowerShell writes it
-        data = data.decode("utf-16", "replace").encode()
-    try:
-        text = decode_text(data)
     except EncodingError as error:
         raise CommandError(f"failed to read {path}: it {error}") from None
-
-    from runstate._env_file import parse
-
-    return parse(text)
+    values = dotenv_values(stream=io.StringIO(text), interpolate=False)  # a key may contain `$`
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def write_environment_file(path: Path, values: Mapping[str, str]) -> None:
     """Replace the file. Values are shell-quoted, which only paths ever need."""
-    write_private(path, "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items()))
+    write_private(path, "".join(f"{name}={_quote(value)}\n" for name, value in values.items()))
+
+
+def _quote(value: str) -> str:
+    """`shlex` writes an apostrophe by joining quoted strings, which a shell reads but a dotenv parser does not."""
+    if "'" in value and set(value).isdisjoint('"$`\\'):
+        return f'"{value}"'
+    return shlex.quote(value)
 
 
 def write_private(path: Path, text: str) -> None:

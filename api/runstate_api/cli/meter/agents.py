@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from runstate_api.cli.meter.settings import COMMAND, ENVIRONMENT
+from runstate_api.cli.meter.settings import COMMAND, ENVIRONMENT, NamedFile
 
 # A launcher, or one of its subcommands, flags, numbers and variables.
 _BEFORE_THE_NAME = re.compile(
@@ -48,7 +48,7 @@ class Agent:
     """
 
     names: tuple[str, ...] = ()
-    places: tuple[str, ...] = (ENVIRONMENT,)
+    places: tuple[str | NamedFile, ...] = (ENVIRONMENT,)
     rules: tuple[Rule, ...] = ()
     flags: Mapping[str, str] = field(default_factory=dict)
     servers: Mapping[str, str] = field(default_factory=dict)
@@ -62,6 +62,11 @@ _ROUTE_OPENCODE = (
     'provider.NAME.options.baseURL to "{env:VARIABLE}"'
 )
 
+
+def _opencode_files(directory: str) -> tuple[str, str]:
+    return f"{directory}/opencode.json", f"{directory}/opencode.jsonc"
+
+
 AGENTS = (
     Agent(
         ("claude", "claude-code"),
@@ -71,7 +76,7 @@ AGENTS = (
             "${CLAUDE_CONFIG_DIR:-~/.claude}/settings.json",
             ".claude/settings.json",
             ".../.claude/settings.local.json",
-            "${settings}",
+            NamedFile("${settings}", "JSON"),
             COMMAND,
             "/etc/claude-code/managed-settings.json",
             "/etc/claude-code/managed-settings.d/*.json",
@@ -125,10 +130,10 @@ AGENTS = (
             "${GEMINI_CLI_HOME:-~}/.gemini/.env",
             ".../.gemini/.env",
             ENVIRONMENT,
-            "${GEMINI_CLI_SYSTEM_DEFAULTS_PATH:-/etc/gemini-cli/system-defaults.json}",
+            NamedFile("${GEMINI_CLI_SYSTEM_DEFAULTS_PATH:-/etc/gemini-cli/system-defaults.json}", "JSON"),
             "${GEMINI_CLI_HOME:-~}/.gemini/settings.json",
             ".gemini/settings.json",
-            "${GEMINI_CLI_SYSTEM_SETTINGS_PATH:-/etc/gemini-cli/settings.json}",
+            NamedFile("${GEMINI_CLI_SYSTEM_SETTINGS_PATH:-/etc/gemini-cli/settings.json}", "JSON"),
         ),
         (
             Rule(
@@ -149,14 +154,14 @@ AGENTS = (
         (
             ENVIRONMENT,
             "${XDG_CONFIG_HOME:-~/.config}/opencode/config.json",
-            "${XDG_CONFIG_HOME:-~/.config}/opencode/opencode.json*",
-            "${OPENCODE_CONFIG}",
-            ".../opencode.json*",
-            ".../.opencode/opencode.json*",
-            "~/.opencode/opencode.json*",
-            "${OPENCODE_CONFIG_DIR}/opencode.json*",
+            *_opencode_files("${XDG_CONFIG_HOME:-~/.config}/opencode"),
+            NamedFile("${OPENCODE_CONFIG}", "JSON"),
+            *_opencode_files("..."),
+            *_opencode_files(".../.opencode"),
+            *_opencode_files("~/.opencode"),
+            *_opencode_files("${OPENCODE_CONFIG_DIR}"),
             "$OPENCODE_CONFIG_CONTENT",
-            "/etc/opencode/opencode.json*",
+            *_opencode_files("/etc/opencode"),
             COMMAND,
         ),
         (
@@ -199,7 +204,7 @@ AGENTS = (
             ENVIRONMENT,
             "~/.aider.conf.yml",
             ".../.aider.conf.yml",
-            "${config}",
+            NamedFile("${config}", "YAML"),
             "~/.env",
             ".../.env",
             "${env-file}",

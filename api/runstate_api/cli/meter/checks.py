@@ -14,7 +14,7 @@ from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.messages import report
 from runstate_api.cli.meter import settings
 from runstate_api.cli.meter.agents import Agent, agent_named, program_of
-from runstate_api.cli.meter.settings import Setting
+from runstate_api.cli.meter.settings import UNREADABLE, Setting
 from runstate_api.cli.meter.variables import Provider
 
 VERSION_SECONDS = 30  # a launcher may first download the agent
@@ -29,7 +29,7 @@ _AZURE = "For Azure, pass `--base-url AZURE_OPENAI_ENDPOINT=URL --base-url OPENA
 
 
 def check_command(
-    command: Sequence[str], environ: Mapping[str, str], metered: Collection[str], assumed: Iterable[Provider]
+    command: Sequence[str], environ: Mapping[str, str], metered: Collection[str], assumed: Collection[Provider]
 ) -> None:
     """Raise CommandError, given the metered variables and the providers whose public server is only assumed."""
     if not command or not command[0]:
@@ -39,12 +39,18 @@ def check_command(
     environ = {**environ, **{name: f"{{{name}}}" for name in metered}}
     version = Setting("--version", _read_version(launch, environ) if agent.asks_version else "", settings.COMMAND)
     own = list(settings.read(agent.places, environ, command, agent.flags))
-    _check_rules(agent, {each.key: each for each in (*own, version)}.values())
     found = [*own, *settings.read([*_ENV_FILES, *_env_files(command), _PROFILES], environ, command, {})]
     found = [each for each in found if each.key != "base_url" or each.place.endswith(".json")]  # only a profile's
     of_modes = list(settings.read(_MODE_FILES, environ, command, {}))
+    if program in _READ_MODE_FILES:
+        found += of_modes
+    _check_readable(found, assumed)
+    _check_rules(agent, {each.key: each for each in (*own, version)}.values())
+    if not agent.names and program not in _READ_MODE_FILES:
+        for problem in _describe_unreadable(of_modes):
+            report(f"warning, if the command reads this file: {problem}")
     for provider in assumed:
-        if leak := _find_leak(provider, agent, [*found, *of_modes] if program in _READ_MODE_FILES else found):
+        if leak := _find_leak(provider, agent, found):
             raise CommandError(leak, EXIT_USAGE)
         if not agent.names and (leak := _find_leak(provider, agent, of_modes)):  # it may be a script that starts one
             report(f"warning, if the command reads this file: {leak}")
@@ -60,6 +66,23 @@ def _read_version(launch: Sequence[str], environ: Mapping[str, str]) -> str:
         return ""
     found = re.search(rb"(?<= v)\d+\.\d+", done.stdout)  # a bare number may be the version of a launcher
     return found[0].decode() if found else ""
+
+
+def _check_readable(found: Iterable[Setting], assumed: Collection[Provider]) -> None:
+    """The program's own parser may accept what ours cannot, and find a gateway there whose key it then sends."""
+    for problem in _describe_unreadable(found):
+        if assumed:
+            flags = " ".join(f"--base-url {next(iter(provider.suffixes))}={provider.url}" for provider in assumed)
+            raise CommandError(
+                f"{problem} It may name another server, whose key the meter would send to the default provider. To "
+                f"start without reading it, choose the servers, as in `{flags}`",
+                EXIT_USAGE,
+            )
+        report(f"warning: {problem} If it names a server, the command may bypass the meter.")
+
+
+def _describe_unreadable(found: Iterable[Setting]) -> list[str]:
+    return sorted({f"failed to read {each.place}: {each.value}" for each in found if each.key == UNREADABLE})
 
 
 def _check_rules(agent: Agent, effective: Collection[Setting]) -> None:
