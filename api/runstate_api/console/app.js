@@ -2,7 +2,7 @@
 // A view has `load(args, query)`, which calls the API, and `show(data, args, query)`, which renders the result.
 // It can also have `poll(data)`, which updates the data between refreshes and returns whether that has changed.
 // The current view is refreshed after an event, at most once a second, and periodically for changes without events.
-import { find, session, signIn, signOut, storedKey } from './lib/api.js';
+import { get, session, signIn, signOut, storedKey } from './lib/api.js';
 import { now, tick } from './lib/clock.js';
 import { resetStream, subscribe, unsubscribe } from './lib/event_stream.js';
 import { set, undirected } from './lib/html.js';
@@ -153,8 +153,8 @@ function connect() {
       if (route?.data && route.view.takeStreamed) refresh();
     },
   });
-  find('ops/cluster').then((cluster) => {
-    page.others = (cluster?.members ?? []).filter((one) => one.url && one.id !== cluster.node).map((one) => one.url);
+  get('ops/cluster').then((cluster) => {
+    page.others = cluster.members.filter((one) => one.url && one.id !== cluster.node).map((one) => one.url);
   }, () => {});
 }
 

@@ -1,5 +1,5 @@
 // The command palette, which finds a page, run, queue, task or claim by name, key or ID, and the list of shortcuts.
-import { find } from './lib/api.js';
+import { get } from './lib/api.js';
 import { h, set } from './lib/html.js';
 import { activeRoots, loadQueues, nameAndKey, taskName } from './lib/names.js';
 import { contains, scan } from './lib/scan.js';
@@ -15,7 +15,7 @@ const runTarget = (run) => [to('runs', run.id), nameAndKey(run) || run.id, `${ru
 const newestRuns = (filter, wanted, stopped) =>
   scan('scopes', 'scopes', { ...filter, order: 'newest', excludeGroups: true }, wanted, { stopped });
 
-/** The oldest unfinished jobs whose label or key contains a text, shortest name first. An older node finds none. */
+/** The oldest unfinished jobs whose label or key contains a text, shortest name first. */
 async function unfinishedJobs(search, stopped) {
   const found = await scan('tasks', 'tasks', { search }, JOBS_READ, { requests: Infinity, stopped }).catch(() => null);
   const targets = (found?.rows ?? []).map((task) => [to('tasks', task.id), taskName(task), 'job']);
@@ -24,10 +24,10 @@ async function unfinishedJobs(search, stopped) {
 
 /** The active top-level runs, queues, held tasks and claims, and recent runs, as [link, name, kind]. */
 async function recordTargets() {
-  const [{ roots }, recent, mailboxes, holders] = await Promise.all([
-    activeRoots(), newestRuns({}, RECENT_RUNS), loadQueues(), find('ops/holders'),
+  const [{ roots }, recent, mailboxes, { holders }] = await Promise.all([
+    activeRoots(), newestRuns({}, RECENT_RUNS), loadQueues(), get('ops/holders'),
   ]);
-  const held = (holders?.holders ?? []).flatMap(({ holds }) => holds);
+  const held = holders.flatMap(({ holds }) => holds);
   return [
     ...roots.map(runTarget),
     ...mailboxes.map((mailbox) => [to('queues', mailbox.id), mailbox.name, 'queue']),

@@ -3,9 +3,10 @@
 import { syncClock } from './clock.js';
 
 const KEY = 'runstate-key';
+const FEATURE_LEVEL = 9; // which the cluster must have before the console changes a space
 /** whoami: the key's identity, null until signed in. lastResponseAt: when the node last sent data, in browser time.
- *  entry: the highest Raft log index seen in a response. */
-export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0 };
+ *  entry: the highest Raft log index seen in a response. featureLevel: the cluster's, from the last response. */
+export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0, featureLevel: 1 };
 export const storedKey = () => sessionStorage.getItem(KEY);
 export const hasPermission = (permission) => session.whoami?.permissions.includes(permission) ?? false;
 
@@ -36,6 +37,7 @@ export async function send(method, path, { body, idempotencyKey, key = storedKey
   const error = response.ok ? null : await errorOf(response);
   session.lastResponseAt = Date.now();
   session.entry = Math.max(session.entry, parseInt(response.headers.get('X-Raft-Index')) || 0);
+  session.featureLevel = Number(response.headers.get('X-Feature-Level') ?? session.featureLevel);
   syncClock(response.headers.get('X-Cluster-Date'), true);
   if (error) throw error;
   return response;
@@ -69,7 +71,7 @@ export async function get(path, query, reviver) {
   return body;
 }
 
-/** Like `get`, but returns null on 404: the resource was purged, or an older node lacks the endpoint. */
+/** Like `get`, but returns null on 404, for a resource that may have been purged. */
 export async function find(path, query, reviver) {
   try {
     return await get(path, query, reviver);
@@ -91,9 +93,21 @@ export async function all(path, name, query, most = 1000) {
   return found;
 }
 
+/** Throw an ApiError if the cluster's feature level is too low. A low one is read again, because it may have risen. */
+async function requireCurrentLevel() {
+  if (session.featureLevel < FEATURE_LEVEL) await send('GET', 'v1/whoami');
+  if (session.featureLevel >= FEATURE_LEVEL) return;
+  const message =
+    `this console needs feature level ${FEATURE_LEVEL}, but the cluster is at level ${session.featureLevel} ` +
+    '(nothing was changed). Upgrade every node and remove the node option `max_feature_level`. ' +
+    'The cluster then raises its level by itself.';
+  throw new ApiError(409, { code: 'CONFLICT', message });
+}
+
 /** Send a write. The idempotency key makes it safe to retry. A path with escapes travels in the body of a batch,
  *  because some proxies decode and normalize the path of a request. */
 export async function change(method, path, body, idempotencyKey) {
+  await requireCurrentLevel();
   if (!path.includes('%')) return (await send(method, inSpace(path), { body, idempotencyKey })).json();
   const operations = [{ method, path: `/${path}`, body, idempotencyKey }];
   const [result] = (await (await send('POST', inSpace('batch'), { body: { operations } })).json()).results;

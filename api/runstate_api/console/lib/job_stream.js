@@ -9,8 +9,7 @@ let known = null; // the stream that was read last
 /** Read until nothing more is stored, after waiting up to `waitMs` for the first piece. Return whether it changed. */
 async function read(stream, waitMs) {
   const signal = AbortSignal.any([stream.closing.signal, AbortSignal.timeout(2 * WAIT_MS)]);
-  const include = ['reasoning', 'tools'];
-  const body = { streams: [{ taskId: stream.taskId, after: stream.cursor, include }], waitMs };
+  const body = { streams: [{ taskId: stream.taskId, after: stream.cursor, include: ['reasoning', 'tools'] }], waitMs };
   const [page] = (await (await send('POST', inSpace('streams/read'), { body, signal })).json()).pages;
   if (!page) return false;
   // Either the job has no stream, or a restore has lost the cursor and the next read starts again.

@@ -1,5 +1,5 @@
 // Completed jobs per minute, counted from the latest page of past events and then from the event stream.
-import { find } from './api.js';
+import { get } from './api.js';
 import { ms, now } from './clock.js';
 
 const FINISHED = ['task.succeeded', 'message.completed'];
@@ -30,8 +30,7 @@ export function resetThroughput() {
 /** [start of minute in ms, count] for the last hour, excluding the current minute. */
 export async function finishedByMinute() {
   if (since === null) {
-    const page = await find('events', { types: FINISHED.join(','), order: 'newest', limit: 1000 });
-    if (!page) return [];
+    const page = await get('events', { types: FINISHED.join(','), order: 'newest', limit: 1000 });
     const events = page.events.toReversed();
     count(events);
     since = page.more && events.length ? Math.floor(ms(events[0].createdAt) / MINUTE) + 1 : 0;

@@ -28,8 +28,8 @@ const isReserved = (budget) => Number(budget.reserved ?? budget.reservedMinor) >
 
 async function load(_, query) {
   const [{ permits }, { allowances }, all, { workLimits }, waits, storage] = await Promise.all([
-    get('permits'), get('allowances'), get('budgets'), get('work-limits'), find('ops/waits', { limit: 1000 }),
-    find('ops/storage'),
+    get('permits'), get('allowances'), get('budgets'), get('work-limits'), get('ops/waits', { limit: 1000 }),
+    get('ops/storage'),
   ]);
   const pools = select(permits, query, 'poolPage', (one) => one.unitsInUse || one.keys);
   const listed = allowances.filter((one) => !isIdleCooldown(one) || [one.id, one.name].includes(query.find));
@@ -41,7 +41,7 @@ async function load(_, query) {
     budgets.rows.length ? loadSpending({ budgetId }) : null,
     Promise.all(budgets.rows.filter(isReserved).map((budget) => find(at`budgets/${budget.id}`))),
     Promise.all(budgets.rows.filter(isSplit).map(async (budget) => [budget.id, await loadKeys(budget, query)])),
-    loadRuns([...limits.rows, ...(waits?.waitingBudgets ?? []).slice(0, WAITERS_SHOWN)].map((one) => one.scopeId)),
+    loadRuns([...limits.rows, ...(waits.waitingBudgets ?? []).slice(0, WAITERS_SHOWN)].map((one) => one.scopeId)),
   ]);
   const reservations = new Map(detailed.filter(Boolean).map((budget) => [budget.id, budget.reservations ?? []]));
   return { pools, quotas, budgets, limits, waits, reservations, keys: new Map(keys), spending, storage };
@@ -67,7 +67,7 @@ const keysNote = (one) =>
   one.keys > 0 && h`<p class="note">Each key has its own limit of this size. The usage shown excludes keys.</p>`;
 
 function pool(one, waits) {
-  const all = (waits?.waiting ?? []).filter((waiter) => waiter.permitId === one.id);
+  const all = waits.waiting.filter((waiter) => waiter.permitId === one.id);
   const waiters = all.filter((waiter) => waiter.key == null);
   const held = one.grants.map(
     (grant) =>
@@ -94,7 +94,7 @@ function pool(one, waits) {
 }
 
 function quota(one, waits) {
-  const waiters = (waits?.waitingAllowances ?? []).filter((waiter) => waiter.allowanceId === one.id);
+  const waiters = waits.waitingAllowances.filter((waiter) => waiter.allowanceId === one.id);
   const words = inCooldown(one)
     ? h`<p>No units are granted until the cooldown ends in <b>${left(one.cooldownUntil)}</b>.</p>`
     : h`<p>${pluralize(one.remaining, 'unit')} remaining in this window.${
@@ -114,7 +114,7 @@ function quota(one, waits) {
 
 function budget(one, { reservations: all, keys: split, spending, waits }, query) {
   const [reservations, keys] = [all.get(one.id) ?? [], split.get(one.id)];
-  const waiters = (waits?.waitingBudgets ?? []).filter((waiter) => waiter.budgetId === one.id);
+  const waiters = (waits.waitingBudgets ?? []).filter((waiter) => waiter.budgetId === one.id);
   const amount = (field, row = one) => amountOf(row, field, one.scale, one.currency);
   const stale = reservations.filter((reservation) => reservation.stale);
   const note = stale.length
@@ -169,7 +169,7 @@ function show(data, _, query) {
     return section(title, h`${rows.length ? rows.map(render) : none}${pager}`, mut(aside));
   };
   const links = h`<div class="acts">${link(to('spending'), 'Spending', 'btn')}${
-    storage && link(to('storage'), 'Storage', 'btn')}</div>`;
+    link(to('storage'), 'Storage', 'btn')}</div>`;
   return h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order. ' +
     'Select a resource for its details and settings.', links)}
 ${filters('Filter resources', textFilter('Search', 'find', query, 'Name or ID'))}
@@ -177,7 +177,7 @@ ${kind('Pools', 'concurrency limits', pools, (one) => pool(one, waits))}
 ${kind('Quotas', 'rate limits', quotas, (one) => quota(one, waits))}
 ${kind('Budgets', 'spending limits', budgets, (one) => budget(one, data, query))}
 ${kind('Work limits', 'outstanding jobs per run', limits, workLimit)}
-${storage && section('Storage', h`<p>${num(storage.records)} of ${num(storage.maxRecords)} records. ${
+${section('Storage', h`<p>${num(storage.records)} of ${num(storage.maxRecords)} records. ${
     capitalize(storage.forecast)}.</p>`, link(to('storage'), 'Largest consumers', 'more'))}`;
 }
 

@@ -1,5 +1,5 @@
 // Cluster page: health, fault tolerance and members, as seen by this node. It also works without a leader.
-import { find, session } from '../lib/api.js';
+import { get, session } from '../lib/api.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { banner, bar, button, detailList, head, id, link, mut, section, state } from '../components/common/widgets.js';
@@ -8,7 +8,7 @@ import { memberDetails, operatorPart, operatorView } from './operator.js';
 const FAR_BEHIND = 1000; // log entries; a busy cluster normally lags by fewer
 
 async function load() {
-  const [cluster, ready, operator] = await Promise.all([find('ops/cluster'), readiness(), operatorView()]);
+  const [cluster, ready, operator] = await Promise.all([get('ops/cluster'), readiness(), operatorView()]);
   return { cluster, ready, operator };
 }
 
@@ -55,20 +55,20 @@ function member(one, cluster, operator) {
 }
 
 function show({ cluster, ready, operator }) {
-  const title = cluster ? TITLES[cluster.health] : ready.leader ? 'Leader elected' : 'No leader';
-  const leader = cluster?.leader ?? ready.leader;
+  const title = TITLES[cluster.health];
+  const leader = cluster.leader ?? ready.leader;
   const sub = `${leader ? `Leader ${leader}, term ${num(ready.term)}.` : `Term ${num(ready.term)}.`} ${
-    cluster ? faultTolerance(cluster) : ''}`;
-  const unreachable = cluster?.members.filter((one) => one.state === 'unreachable').map((one) => one.id) ?? [];
+    faultTolerance(cluster)}`;
+  const unreachable = cluster.members.filter((one) => one.state === 'unreachable').map((one) => one.id);
   const nonVoters = (membership) =>
-    cluster?.members.filter((one) => one.counts === false && one.membership === membership).map((one) => one.id) ?? [];
+    cluster.members.filter((one) => one.counts === false && one.membership === membership).map((one) => one.id);
   const learners = nonVoters('learner');
   const notAdmitted = nonVoters('voter');
-  const lowMemory = cluster?.members.filter((one) => one.memory && one.memory !== 'OK').map((one) => one.id) ?? [];
+  const lowMemory = cluster.members.filter((one) => one.memory && one.memory !== 'OK').map((one) => one.id);
   const applied = ready.commit ? (ready.applied / ready.commit) * 100 : 100;
-  return h`${head(title, sub, operator && cluster?.members.length > 1 && leader && button('transferLeadership',
+  return h`${head(title, sub, operator && cluster.members.length > 1 && leader && button('transferLeadership',
     'Transfer leadership…', '', [leader]))}
-${cluster?.refusesNewWork && banner(h`<b>New work is rejected</b> because ${
+${cluster.refusesNewWork && banner(h`<b>New work is rejected</b> because ${
   cluster.shortage === 'MEMORY' ? 'memory' : 'a disk'} is nearly full. Workers can still
 renew leases, release them and submit results.`, 'bad')}
 ${lowMemory.length > 0 && banner(h`<b>${joinNames(lowMemory)}</b>: low on memory. Finish or cancel queued jobs, purge
@@ -79,7 +79,7 @@ ${unreachable.length > 0 && banner(h`<b>${joinNames(unreachable)}</b> ${
 ${learners.length > 0 && banner(h`<b>${joinNames(learners)}</b>: catching up as a learner, and voting afterwards.`)}
 ${notAdmitted.length > 0 && banner(h`<b>${joinNames(notAdmitted)}</b>: not voting after losing a data directory.
 Once the node has caught up, run <code>runstate node admit ${notAdmitted[0]}</code> to make it a voter again.`)}
-${cluster && h`<div class="nodes">${cluster.members.map((one) => member(one, cluster, operator))}</div>`}
+<div class="nodes">${cluster.members.map((one) => member(one, cluster, operator))}</div>
 ${section(
   'This node',
   detailList([

@@ -25,14 +25,14 @@ async function load(_, query) {
     alertReport, { roots, partial }, history, holders, rate, { permits }, { allowances }, budgets, first, failures,
     waiting, questions,
   ] = await Promise.all([
-    fetchAlerts(), activeRoots(), find('ops/history', { limit: 8 }), find('ops/holders', { limit: 10000 }),
+    fetchAlerts(), activeRoots(), get('ops/history', { limit: 8 }), get('ops/holders', { limit: 10000 }),
     finishedByMinute(),
     get('permits'), get('allowances'), loadBudgets().then(withLargestKeys), get('events', { limit: 1 }),
     loadFailures({}, query), loadWaiting({}, query), loadQuestions({}, query),
   ]);
   const [shown] = await Promise.all([
     Promise.all(roots.slice(0, RUNS_SHOWN).map((run) => find(at`ops/runs/${run.id}`))),
-    loadRuns((history?.history ?? []).map((event) => event.scopeId)),
+    loadRuns(history.history.map((event) => event.scopeId)),
   ]);
   const empty = !first.events.length && !roots.length;
   const runs = shown.filter(Boolean);
@@ -67,7 +67,7 @@ function runRow({ run, workers, tasks, onceKeys }) {
 const RUN_COLUMNS = ['Run', 'State', 'Progress', '#Jobs', '#Workers', '#Started', '#Deadline'];
 
 function sentence({ roots, partial, holders, rate, waiting, questions }) {
-  const workers = holders?.holders ?? [];
+  const workers = holders.holders;
   const late = workers.filter((worker) => worker.holds.some(isLate)).length;
   const parts = [`${partial ? 'At least ' : ''}${pluralize(roots.length, 'active top-level run')}.`];
   if (workers.length)
@@ -85,7 +85,7 @@ export const isLate = (hold) => Date.parse(hold.leaseExpiresAt) - now() < (hold.
 function show(data, _, query) {
   if (data.empty) return onboardingPage();
   const { alertReport, history, rate, runs } = data;
-  const [alerts, count] = [alertReport?.attention ?? [], countAlerts(alertReport)];
+  const [alerts, count] = [alertReport.attention, countAlerts(alertReport)];
   const title = count ? pluralize(count, 'alert') : 'No alerts';
   const figure =
     rate.length >= MINUTES_DRAWN &&
@@ -93,7 +93,7 @@ function show(data, _, query) {
       pluralize(rate.length, 'minute')}</figcaption></figure>`;
   return h`${head(title, sentence(data), figure)}
 ${alerts.length > 0 && h`<ol class="rows" aria-label="Alerts, most severe first">${alerts.map(alertRow)}</ol>`}
-${alertReport?.partial && emptyState('This space is too large to check in full, so some alerts may be missing.')}
+${alertReport.partial && emptyState('This space is too large to check in full, so some alerts may be missing.')}
 ${openQuestions(data.questions, query)}
 ${failedJobs(data.failures)}
 ${waitingJobs(data.waiting)}
@@ -106,7 +106,7 @@ ${waitingJobs(data.waiting)}
   )}
 ${section(
   'Notable events',
-  history?.history.length
+  history.history.length
     ? h`<ol class="feed">${history.history.map(eventRow)}</ol>`
     : emptyState('No takeovers, failures or state changes in the retention period.'),
   link(to('events'), 'All events', 'more'),

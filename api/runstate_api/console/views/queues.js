@@ -1,5 +1,5 @@
 // Queues page: the depth, failed jobs, dead letters and blocking reason of each queue.
-import { all, find, hasPermission } from '../lib/api.js';
+import { all, hasPermission } from '../lib/api.js';
 import { ago, now, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { num, pluralize } from '../lib/format.js';
@@ -11,7 +11,7 @@ import { waitingCount, waitingSentence } from '../components/jobs/waits.js';
 const UNTAKEN_MS = 30000; // exceeds the longest long poll, so no worker is polling
 
 async function load() {
-  const queues = (await find('ops/queues', { limit: 1 })) ? await all('ops/queues', 'queues', {}, 1000) : [];
+  const queues = await all('ops/queues', 'queues', {}, 1000);
   recordDepths(queues);
   await loadQueues();
   return { queues };

@@ -58,8 +58,8 @@ async function load([runId], query) {
   const [scope, owner] = [lineage.at(-1), countedIn(lineage)];
   const [view, barriers, alerts, activity, family, failures, waiting, questions, spending] = await Promise.all([
     get(at`ops/runs/${runId}`),
-    find('ops/waits', { limit: 1000 }).then((waits) => within(runId, waits?.waitingBarriers ?? [])),
-    fetchAlerts().then((report) => within(runId, report?.attention ?? [])),
+    get('ops/waits', { limit: 1000 }).then((waits) => within(runId, waits.waitingBarriers)),
+    fetchAlerts().then((report) => within(runId, report.attention)),
     loadTimeline(scope),
     treeOf(lineage),
     loadFailures({ scopeId: runId }, query),
@@ -69,7 +69,7 @@ async function load([runId], query) {
   ]);
   view.waitingBarriers = barriers;
   if (opened.runId !== runId) opened = { runId, tab: defaultTab(view, spending) };
-  const tab = tabNames().includes(query.tab) ? query.tab : query.state || query.cursor ? 'tasks' : opened.tab;
+  const tab = Object.hasOwn(TABS, query.tab) ? query.tab : query.state || query.cursor ? 'tasks' : opened.tab;
   // Fetch a tab's data only while that tab is open.
   const [tasks, meeting, first, keys] = await Promise.all([
     tab === 'tasks' && loadTasks({ scopeId: runId }, query),
@@ -151,7 +151,6 @@ const TABS = {
       link(to('runs', owner.id, { tab: 'spending' }), runName(owner.id))}.`);
   }],
 };
-const tabNames = () => Object.keys(TABS);
 
 function show(data, _, query) {
   const { scope, view, activity, family, alerts, failures, tab } = data;
@@ -177,7 +176,7 @@ ${failedJobs(failures)}
 ${waitingJobs(data.waiting)}
 <div class="split tree"><section class="side"><h2>Run tree</h2>${tree(family, scope.id)}</section>
 <div>${section('Timeline', timeline(activity, scope, view.workers, stuck), mut('by worker'))}
-<div class="tabs" role="tablist" aria-label="Run details">${tabNames().map((key) => [key, ...TABS[key]]).map(
+<div class="tabs" role="tablist" aria-label="Run details">${Object.keys(TABS).map((key) => [key, ...TABS[key]]).map(
     ([key, title, count]) =>
       h`<a role="tab" id="tab-${key}" aria-controls="panel" aria-selected="${String(key === tab)}"
         tabindex="${key === tab ? 0 : -1}" href="${to('runs', scope.id)}?tab=${key}">${title} ${mut(count(data))}</a>`,

@@ -46,7 +46,7 @@ function list({ by, tag, found }, query) {
 }
 
 function show(data, _, query) {
-  const groups = [['', 'Run'], ['model', 'Model'], ...(!query.run ? [['tag', 'Tag']] : [])];
+  const groups = [['', 'Run'], ['model', 'Model'], ...(query.run ? [] : [['tag', 'Tag']])];
   const periods = [['', 'Current'], ['previous', 'Previous'], ['all', 'All']];
   const budgets = new Set([query.budget, ...data.budgets.slice(0, BUDGETS_LISTED).map((budget) => budget.id)]);
   const choices = [...budgets].filter(Boolean).map((id) => [id, budgetOf(id)?.name ?? id]);

@@ -9,7 +9,7 @@ import {
 
 async function load() {
   const [storage, report] = await Promise.all([get('ops/storage'), fetchAlerts()]);
-  return { ...storage, alert: report?.attention.find((one) => one.kind === 'STORAGE') };
+  return { ...storage, alert: report.attention.find((one) => one.kind === 'STORAGE') };
 }
 
 function limitRow(title, format, used, most, perDay, warn) {

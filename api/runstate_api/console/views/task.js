@@ -44,7 +44,7 @@ const load =
       loadQueues(),
       loadRuns([work.scopeId]),
     ]);
-    const alert = needed?.attention.find((one) => one.kind === 'STUCK' && one.id === workId);
+    const alert = needed.attention.find((one) => one.kind === 'STUCK' && one.id === workId);
     return {
       kind,
       work,

@@ -1,5 +1,5 @@
 // Active alerts from `/ops/attention`, as rows that link to the affected resource.
-import { find } from '../../lib/api.js';
+import { get } from '../../lib/api.js';
 import { ago, left } from '../../lib/clock.js';
 import { amountOf, budgetShare, capitalize, joinNames, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
@@ -10,14 +10,14 @@ const FRESH_MS = 1500;
 const ERROR_LENGTH = 200;
 let [fetchedAt, response] = [0, null];
 
-/** Fetch the active alerts, or null if the node lacks the endpoint. Calls within FRESH_MS share one request. */
+/** Fetch the active alerts. Calls within FRESH_MS share one request. */
 export function fetchAlerts() {
-  if (Date.now() - fetchedAt > FRESH_MS) [fetchedAt, response] = [Date.now(), find('ops/attention')];
+  if (Date.now() - fetchedAt > FRESH_MS) [fetchedAt, response] = [Date.now(), get('ops/attention')];
   return response;
 }
 /** Make the next call fetch the alerts again, after the user has changed something. */
 export const expireAlerts = () => (fetchedAt = 0);
-export const countAlerts = (report) => Object.values(report?.counts ?? {}).reduce((all, some) => all + some, 0);
+export const countAlerts = (report) => Object.values(report.counts).reduce((all, some) => all + some, 0);
 
 const TITLES = {
   DISK: () => 'Low disk space: new work is rejected',

@@ -64,7 +64,7 @@ export function subject({ aggregate, payload }) {
   return (/^(budget|group)$/.test(aggregate.type) ? payload.name : taskName(payload)) || shortId(aggregate.id);
 }
 
-/** An amount of a budget's event, in its currency. Feature level 1 gives only minor units, without their scale. */
+/** An amount of a budget's event, in its currency. An old stored event has only minor units, without their scale. */
 function amountIn({ aggregate, payload }, field) {
   const { scale, currency } = budgetOf(aggregate.id) ?? payload;
   if (scale == null && payload[field] == null) return `${payload[`${field}Minor`]} minor units`;

@@ -1,6 +1,6 @@
 // Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
 // A `filter` is {scopeId, mailboxId}. Either can be absent.
-import { at, change, find, get, hasPermission } from '../../lib/api.js';
+import { at, change, get, hasPermission } from '../../lib/api.js';
 import { ago } from '../../lib/clock.js';
 import { capitalize, joinNames, num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
@@ -12,15 +12,14 @@ const SHOWN = 10;
 const PAGE = 100;
 const PAGES_MAX = 10;
 const ERROR_LENGTH = 200; // characters; the task page shows the whole error
-const COLUMNS = ['~Job', 'Queue', 'Run', '~Error', '#Attempts', '#Failed'];
+const COLUMNS = ['~Job', 'Queue', 'Run', '~Error', '#Attempts', '#Failed', '!Action'];
 
 /** Fetch failures, oldest first, until `wanted` of them can be retried, because those of ended runs stay listed for
- *  days. Returns null if the node lacks the endpoint. `complete` is false if there are more. */
+ *  days. `complete` is false if there are more. */
 async function fetchFailures(filter, wanted = Infinity) {
   const tasks = [];
   for (let [pages, cursor] = [1, null]; ; pages += 1) {
-    const page = await find('failed-tasks', { ...filter, limit: PAGE, cursor });
-    if (!page) return null;
+    const page = await get('failed-tasks', { ...filter, limit: PAGE, cursor });
     tasks.push(...page.tasks);
     cursor = page.nextCursor;
     if (!cursor || pages === PAGES_MAX || tasks.filter((task) => task.retryable).length >= wanted)
@@ -32,7 +31,6 @@ async function fetchFailures(filter, wanted = Infinity) {
 export async function loadFailures(filter, query) {
   const wanted = Math.max(SHOWN, Number(query.failed) || 0);
   const found = await fetchFailures(filter, wanted);
-  if (!found) return null;
   const shown = found.tasks.toSorted((a, b) => b.retryable - a.retryable).slice(0, wanted);
   await loadRuns(shown.slice(0, PAGE).map((task) => task.runId)); // for their keys
   return { ...found, shown, filter, wanted };
@@ -50,13 +48,14 @@ function row(task) {
     h`${shorten(task.error, ERROR_LENGTH)}${obstacle}`,
     h`${task.attempt}${task.generation > 1 && h`<small>generation ${task.generation}</small>`}`,
     h`${ago(task.endedAt)} ago`,
+    task.retryable && retryButton(task.id),
   ];
-  return [task.id, [...cells, task.retryable && retryButton(task.id)]];
+  return [task.id, cells];
 }
 
 /** The section that lists failed jobs, those that can be retried first. It is omitted if there are none. */
 export function failedJobs(failures) {
-  if (!failures?.total) return null;
+  if (!failures.total) return null;
   const { tasks, shown, total, complete, filter, wanted } = failures;
   const retryAll =
     (!complete || tasks.some((task) => task.retryable)) &&
@@ -66,8 +65,7 @@ export function failedJobs(failures) {
       ? button('query', 'Show more', 'quiet', ['failed', wanted * 5])
       : h`To list them all, run <code>runstate failed</code>.`;
   const foot = total > shown.length && h`<p class="mut">Showing ${num(shown.length)} of ${num(total)}. ${more}</p>`;
-  const columns = [...COLUMNS, '!Action'];
-  return section('Failed jobs', h`${table(columns, shown.map(row))}${foot}`, h`${mut(num(total))}${retryAll}`,
+  return section('Failed jobs', h`${table(COLUMNS, shown.map(row))}${foot}`, h`${mut(num(total))}${retryAll}`,
     'failed');
 }
 
@@ -144,7 +142,7 @@ async function retryFailed(filter) {
   const among = (text) => (complete ? capitalize(text) : `Among the oldest ${num(tasks.length)}, ${text}`);
   const errors = commonest(ready.map((task) => shorten(task.error, ERROR_LENGTH / 2)));
   const subAgents = ready.filter((task) => task.parentId).length;
-  const offersSkip = (subAgents > 0 || !complete);
+  const offersSkip = subAgents > 0 || !complete;
   const isExact = complete && !offersSkip;
   confirmAction({
     title: `Retry ${isExact ? '' : 'up to '}${pluralize(complete ? ready.length : total, 'failed job')} in ${where}?`,

@@ -15,7 +15,7 @@ const ERROR_LENGTH = 200;
 
 const openIds = (query) => (query.opened ?? '').split(',').filter(Boolean).slice(-OPEN_MAX);
 
-/** Return a task's family, in which each open child has its own `family`, or null if the node lacks the endpoint. */
+/** Return a task's family, in which each open child has its own `family`, or null if the task was purged. */
 async function loadTree(taskId, query, page) {
   const family = await find(at`tasks/${taskId}/family`, page);
   const open = (family?.children ?? []).filter(({ task }) => openIds(query).includes(task.id));

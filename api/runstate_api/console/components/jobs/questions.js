@@ -13,19 +13,13 @@ import { waitingCount } from './waits.js';
 
 const PAGE = 10; // each refresh reads their content, of up to 32 KiB each
 const COLUMNS = ['~Question', '~Job', '#Age', '#Deadline', '!Action'];
-const NONE = { rows: [], count: 0, partial: false };
 
 /** filter: at most one of scopeId, mailboxId and taskId. */
 export async function loadQuestions(filter, query) {
-  try {
-    const selection = { ...filter, cursor: query.questions };
-    const found = await orRejected(scan('questions', 'questions', selection, PAGE, { reviver: exactNumbers }));
-    if (found.rows.length) await loadQueues();
-    return { ...found, count: found.rows.length, partial: Boolean(found.cursor || query.questions) };
-  } catch (error) {
-    if (error.status === 404) return NONE;
-    throw error;
-  }
+  const selection = { ...filter, cursor: query.questions };
+  const found = await orRejected(scan('questions', 'questions', selection, PAGE, { reviver: exactNumbers }));
+  if (found.rows.length) await loadQueues();
+  return { ...found, count: found.rows.length, partial: Boolean(found.cursor || query.questions) };
 }
 
 function row(question) {

@@ -28,8 +28,8 @@ async function cancelTask(taskId) {
     title: `Cancel job ${taskName(task)}?`,
     what: [
       `The job is cancelled immediately for ${
-        task.subscribers > 1 ? `all ${task.subscribers} subscribers` : 'any subscriber'}. ${
-        'It keeps its input, and can be retried as a new job.'}`,
+        task.subscribers > 1 ? `all ${task.subscribers} subscribers` : 'any subscriber'}. ` +
+        'It keeps its input, and can be retried as a new job.',
       task.holder && `${task.holder} will not be killed. Its handler is signalled to stop, and a result is rejected.`,
       task.requirements?.pools?.length > 0 && task.holder && 'Its pool units are released.',
       task.requirements?.budgets?.length > 0 &&

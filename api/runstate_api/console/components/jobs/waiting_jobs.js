@@ -3,7 +3,7 @@ import { ago, clock, left } from '../../lib/clock.js';
 import { h } from '../../lib/html.js';
 import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../../lib/names.js';
 import { scan } from '../../lib/scan.js';
-import { orRejected, pageOf } from '../common/lists.js';
+import { pageOf } from '../common/lists.js';
 import { emptyState, link, mut, section, table, to } from '../common/widgets.js';
 import { answerButton, firstFew, messageWaits, topicList, waitingCount } from './waits.js';
 
@@ -11,12 +11,12 @@ const PAGE = 10;
 const READ_AHEAD = 100; // jobs that are counted from the start of the current page
 const COLUMNS = ['~Job', 'Queue', 'Run', '~Topic', '#Age', '#Deadline', '!Action'];
 
-/** filter: {scopeId, mailboxId}, of which either can be absent. An older node rejects it, so the list is empty. */
+/** filter: {scopeId, mailboxId}, of which either can be absent. */
 export async function loadWaiting(filter, query) {
   const selection = { ...filter, includeDescendants: filter.scopeId && true, waitsFor: 'message' };
   const skipped = PAGE * Math.max((parseInt(query.waitingPage) || 1) - 1, 0);
   const skips = (task) => !messageWaits(task).length;
-  const found = await orRejected(scan('tasks', 'tasks', selection, skipped + READ_AHEAD, { skips }));
+  const found = await scan('tasks', 'tasks', selection, skipped + READ_AHEAD, { skips });
   const partial = Boolean(found.cursor);
   const page = pageOf(found.rows, PAGE, query, 'waitingPage', partial);
   if (page.rows.length) await Promise.all([loadQueues(), loadRuns(page.rows.map((task) => task.scopeId))]);

@@ -35,7 +35,7 @@ export const topicList = ({ topics }) =>
 export const firstFew = (items) => h`${items.slice(0, NAMED_MAX).map((item, i) => h`${i > 0 && ', '}${item}`)}${
   items.length > NAMED_MAX && ` and ${num(items.length - NAMED_MAX)} more`}`;
 
-/** From level 7, the button carries the waits that are listed beside it, and can answer no other. */
+/** The button carries the waits that are listed beside it, and can answer no other. */
 export function answerButton(task, waits = messageWaits(task).slice(0, NAMED_MAX)) {
   return button('answerWait', 'Answer…', '', [task.id, waits], !hasPermission('work') && 'work');
 }

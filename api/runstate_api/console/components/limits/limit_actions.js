@@ -34,14 +34,14 @@ export function keyButtons(budgetId, { key, name, overridden }) {
     overridden && button('resetKeyLimit', 'Use default…', '', args, without)}</div>`;
 }
 
-const effectOnPrograms = () =>
+const EFFECT_ON_PROGRAMS =
   'Workers need no restart. Programs that declare the old limit use the new one and log a warning, ' +
   'unless they call ensure, which fails on any difference.';
 
 const confirmChange = (kind, name, what, fields, run) =>
   confirmAction({
     title: `Change the limit of ${kind} ${name}`,
-    what: [...what, effectOnPrograms()],
+    what: [...what, EFFECT_ON_PROGRAMS],
     fields,
     verb: 'Change limit',
     keep: 'Cancel',

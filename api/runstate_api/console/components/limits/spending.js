@@ -16,7 +16,7 @@ const LABELS = {
   OTHER_MODELS: 'Other models',
   NO_TAG: 'Without this tag',
   IDLE_TAGS: 'Values not charged recently',
-  UNTRACKED: 'Before feature level 2',
+  UNTRACKED: 'Not itemized',
 };
 
 const placesOf = (amount) => amount.split('.')[1] ?? '';
@@ -55,8 +55,8 @@ export function largestFirst(rows) {
 }
 const byBudget = (rows) => groupBy(largestFirst(rows), (row) => row.budgetId);
 
-/** Fetch spending by model and by run, each by budget ID. `partial` is set if the models
- *  are incomplete. There are no runs if there are too many. query: filters of `GET /spending`. */
+/** Fetch spending by model and by run, each by budget ID. `partial` is set if the models are incomplete. There are no
+ *  runs if there are too many. query: filters of `GET /spending`. */
 export async function loadSpending(query = {}) {
   const [models, runs] = await Promise.all([
     scan('spending', 'spending', { ...query, by: 'model' }, Infinity, { requests: MODEL_PAGES_MAX }),
