@@ -25,7 +25,6 @@ MODULES = {
     **{name: f"observe.{name}" for name in ("runs", "jobs", "queues", "holders", "waits", "spending", "events")},
     **{name: f"observe.{name}" for name in ("explain", "tail", "top", "failed", "questions")},
     **{name: f"control.{name}" for name in ("retry", "send", "stop", "purge", "pause", "unschedule", "limits")},
-    "tasks": "observe.jobs",
     "resume": "control.pause",
     "answer": "control.send",
     **dict.fromkeys(("cancel", "wake"), "control.cancel_and_wake"),

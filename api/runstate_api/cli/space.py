@@ -64,8 +64,8 @@ def register(commands: Commands) -> None:
         description="Create a space from an export and print its ID. Do not use the space until the import has "
         "finished: until then, its limits may be lifted. "
         "If the import is interrupted, run it again: it resumes from FILE.progress. A truncated export is "
-        "rejected before anything is created. Exports of earlier builds have no line count, so a cut between two lines "
-        "may go undetected; the import warns about such files.",
+        "rejected before anything is created. If an export has no line count, a cut between two lines may go "
+        "undetected, and the import warns about that.",
     )
     import_.add_argument("file", metavar="FILE", help="file written by `runstate space export`")
     import_.add_argument("--name", metavar="NAME", help="name of the new space (default: the exported name)")
@@ -208,8 +208,8 @@ def _import(arguments: argparse.Namespace) -> int:
             )
     if not importer.counted:
         print(
-            f"warning: {arguments.file} has no line count, as in exports of earlier builds, so lines missing from its "
-            "end cannot be detected. Compare `wc -l` of this file and the original, or export again with this build",
+            f"warning: {arguments.file} has no line count, so lines missing from its end cannot be detected. "
+            "Compare `wc -l` of this file and the original, or export the space again",
             file=sys.stderr,
         )
     if importer.skipped:

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def register(commands: Commands) -> None:
-    cluster = commands.add_parser("cluster", help="show status, transfer leadership or raise the feature level")
+    cluster = commands.add_parser("cluster", help="show the status or the feature level, or transfer leadership")
     actions = cluster.add_subparsers(metavar="ACTION", required=True)
     for module in (status, transfer, feature_level):
         module.register(actions)

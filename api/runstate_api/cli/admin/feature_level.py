@@ -1,7 +1,7 @@
 """`runstate cluster feature-level`: show or raise the cluster's feature level.
 
-During a rolling upgrade, the cluster behaves like the older release. The operator raises the level once every node runs
-the new release, and the cluster rejects the request until then. Raising the level is irreversible.
+During a rolling upgrade, the cluster behaves like the older release. The leader raises the level once every member is
+connected and supports the new one. This command shows which members hold it back.
 """
 
 import argparse
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from runstate_api.cli.client.http import operator_call
 from runstate_api.cli.client.settings import configure_operator_command, find_connection
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -20,10 +21,11 @@ def register(actions: Commands) -> None:
     level = actions.add_parser(
         "feature-level",
         help="show or raise the feature level",
-        description="Show or raise the cluster's feature level. During a rolling upgrade, the cluster behaves like "
-        "the older release. Raise the level once every node runs the new release. This is irreversible: older "
-        "releases then refuse to start on the data. A higher level can also purge ended runs early, if a space or the "
-        "nodes' memory is nearly full; see the upgrade guide.",
+        description="Show the cluster's feature level, and the highest level that each node supports. During a rolling "
+        "upgrade, the cluster behaves like the older release. It raises its level by itself once every node is "
+        "connected and supports the new one, unless the node option `max_feature_level` holds it back. With LEVEL, "
+        "request the raise now, under the same conditions. A raise is irreversible: older releases then refuse to "
+        "start on the data.",
     )
     level.add_argument(
         "level",
@@ -50,27 +52,37 @@ def _run(arguments: argparse.Namespace) -> int:
     print(f"the cluster uses feature level {view['featureLevel']}")
     for member in view["members"]:
         print(f"{member['id']}: {_describe_build(member)}")
-    if step := _raise_advice(view):
+    if step := describe_raise(view):
         print(step)
     return 0
 
 
 def describe_upgrade(view: Mapping[str, Any]) -> str:
     """Describe an unfinished upgrade, or return "" if there is none. `view` is the body of `GET /admin/v1/cluster`."""
-    builds = {(member["featureLevel"], member["release"]) for member in view["members"]} - {(None, None)}
-    if len(builds) > 1:
+    if len({member["release"] for member in view["members"]} - {None}) > 1:
         return "the nodes run different releases; run `runstate cluster feature-level` for details"
-    return _raise_advice(view)
+    return describe_raise(view)
 
 
-def _raise_advice(view: Mapping[str, Any]) -> str:
-    """Return advice to raise the feature level if every node supports a higher one, and "" otherwise."""
-    levels = [member["featureLevel"] for member in view["members"]]
-    if None in levels or min(levels) <= view["featureLevel"]:
+def describe_raise(view: Mapping[str, Any]) -> str:
+    """Describe what the next raise of the feature level waits for, or return "" if none is due."""
+    current = view["featureLevel"]
+    supported = min(member["featureLevel"] or current for member in view["members"])
+    if supported > current:
+        return (
+            f"all nodes support feature level {supported}, but the cluster uses {current}; if the leader does not "
+            f"raise it within seconds, run `runstate cluster feature-level {supported}` (irreversible)"
+        )
+    if current >= FEATURE_LEVEL:
         return ""
+    obstacles = [
+        f"{member['id']}: {_describe_build(member)}"
+        for member in view["members"]
+        if (member["featureLevel"] or current) < FEATURE_LEVEL
+    ]
     return (
-        f"all nodes support feature level {min(levels)}, but the cluster uses {view['featureLevel']}; "
-        f"run `runstate cluster feature-level {min(levels)}` to raise it (irreversible)"
+        f"the cluster raises itself from feature level {current} to {FEATURE_LEVEL} once every node is connected, "
+        f"upgraded and without the option `max_feature_level` ({'; '.join(obstacles)})"
     )
 
 

@@ -132,14 +132,7 @@ def _list(arguments: argparse.Namespace) -> int:
         print(json.dumps(keys, indent=2))
         return 0
     rows = [
-        (
-            key["id"],
-            key["name"],
-            ",".join(key["permissions"]),
-            key["createdAt"],
-            key["expiresAt"],
-            key.get("lastUsedAt"),  # older nodes omit this field
-        )
+        (key["id"], key["name"], ",".join(key["permissions"]), key["createdAt"], key["expiresAt"], key["lastUsedAt"])
         for key in keys
     ]
     print(table(("ID", "NAME", "PERMISSIONS", "CREATED", "EXPIRES", "LAST USED"), rows))

@@ -66,7 +66,7 @@ def _list(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps({"members": members}, indent=2))
         return 0
-    rows = [(m["id"], _membership(m), m["state"], m.get("peerAddress"), m["url"], m["lag"]) for m in members]
+    rows = [(m["id"], _membership(m), m["state"], m["peerAddress"], m["url"], m["lag"]) for m in members]
     print(table(("NODE", "MEMBERSHIP", "STATE", "PEER ADDRESS", "URL", "LAG"), rows))
     for member in members:
         if _membership(member) == _NOT_ADMITTED:
@@ -77,7 +77,7 @@ def _list(arguments: argparse.Namespace) -> int:
 
 
 def _membership(member: Member) -> str:
-    listed: str = member.get("membership", "voter")  # older releases do not report it
+    listed: str = member["membership"]
     return _NOT_ADMITTED if listed == "voter" and member["counts"] is False else listed
 
 

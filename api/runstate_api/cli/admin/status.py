@@ -165,7 +165,7 @@ def _fetch_details(connection: Connection, probes: Sequence[Probe]) -> ClusterDe
 
 def _describe_last_backup(view: dict[str, Any], connection: Connection, others: Sequence[str]) -> str:
     """Describe the age of the last backup. Each node sees only its own `backup_directory`, so query the others too."""
-    if view.get("backupMinutes") is None:
+    if view["backupMinutes"] is None:
         return ""
     taken = [view["lastBackupAt"]]
     for endpoint in others:
@@ -206,8 +206,6 @@ def _row(found: Probe, member: dict[str, Any]) -> Row:
     body, ends_at = found.body, found.certificate_expires_at
     # Until the leader hears from a node, it reports a match index of 0, so the lag is meaningless.
     is_known = found.reachable or member.get("match") != 0
-    # A learner of an earlier release reports that it is ready.
-    is_learner = found.is_learner or (not found.problem and member.get("counts") is False)
     return Row(
         node=body.get("node") or member.get("id"),
         role=body.get("role"),
@@ -218,8 +216,8 @@ def _row(found: Probe, member: dict[str, Any]) -> Row:
         free_bytes=member.get("freeBytes"),
         clock_offset_ms=member.get("clockOffsetMs"),
         address=found.endpoint,
-        problem=LEARNER_PROBLEM if is_learner else found.problem,
-        counts=False if is_learner else member.get("counts"),
+        problem=LEARNER_PROBLEM if found.is_learner else found.problem,
+        counts=False if found.is_learner else member.get("counts"),
         certificate_expires_at=member.get("certificateExpiresAt"),
         https_certificate_expires_at=None if ends_at is None else time_text(int(ends_at * 1000)),
         memory=member.get("memory"),
@@ -290,7 +288,7 @@ def _notes(rows: Sequence[Row], verdict: int, details: ClusterDetails) -> list[s
                 "the work is gone, restart the node"
             )
     remarks += filter(None, (details.backup, details.upgrade))
-    memberships = {member["id"]: member.get("membership") for member in details.members}
+    memberships = {member["id"]: member["membership"] for member in details.members}
     unused = [row.address for row in rows if row.node not in memberships]
     if memberships and unused and memberships.keys() <= {row.node for row in rows}:
         remarks.append(f"no member is at {', '.join(unused)}: take nodes that are not members out of the endpoints")

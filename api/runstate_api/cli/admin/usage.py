@@ -46,8 +46,7 @@ def _storage_lines(storage: dict[str, Any]) -> Iterator[str]:
         growth = "" if per_day is None else f", {per_day:+,} a day"
         yield f"{unit}: {used:,} of {most:,} ({100 * used // most}%){growth}"
     yield f"forecast: {storage['forecast']}"
-    if "retention" in storage:  # older nodes do not report it
-        yield f"retention: {storage['retention']}"
+    yield f"retention: {storage['retention']}"
     if storage["records"]:
         yield from ("", "largest consumers:")
     for consumer in storage["consumers"]:

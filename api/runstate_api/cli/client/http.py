@@ -57,6 +57,7 @@ class NodeResponse(msgspec.Struct, frozen=True):
         date: The cluster's time, as an HTTP date.
         certificate_ends_at: When the node's HTTPS certificate expires, in Unix seconds.
         relayed: Whether the response is known to have passed through a reverse proxy.
+        feature_level: The cluster's feature level, if a request to a space succeeded. Level 1 has no header.
     """
 
     endpoint: str
@@ -65,6 +66,7 @@ class NodeResponse(msgspec.Struct, frozen=True):
     date: str = ""
     certificate_expires_at: float | None = None
     relayed: bool = False
+    feature_level: int = 1
 
     @property
     def error(self) -> str:
@@ -115,9 +117,10 @@ def request(
         endpoint,
         response.status,
         _parse_body(response, text),
-        date=response.getheader("X-Cluster-Date") or response.getheader("Date", ""),  # older nodes send only Date
+        date=response.getheader("X-Cluster-Date", ""),
         certificate_expires_at=expires_at,
         relayed=named or bool(urlsplit(endpoint).path),
+        feature_level=int(response.getheader("X-Feature-Level", "1")),
     )
 
 

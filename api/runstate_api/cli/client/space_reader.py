@@ -26,6 +26,7 @@ class SpaceReader:
         name: The space's name.
         now: The cluster's time at the last response, used to compute ages. If the body has no `now` field, it comes
             from a header and is accurate to a second.
+        feature_level: The cluster's feature level at the last response.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -81,6 +82,7 @@ class SpaceReader:
             if error.code == "FORBIDDEN":
                 error.args = (f"{error}; use another key, or create one with `runstate key create --permissions`",)
             raise
+        self.feature_level = response.feature_level
         if response.endpoint != self.endpoints[0]:  # try the responsive node first next time
             self.endpoints = (response.endpoint, *(url for url in self.endpoints if url != response.endpoint))
         if isinstance(now := response.body.get("now"), str):

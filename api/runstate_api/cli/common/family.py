@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from datetime import datetime
 from decimal import Decimal
 
-from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.common.task_status import count_text, state_text, status_details
@@ -14,24 +13,12 @@ from runstate_statemachine.schema.plurals import pluralize
 CHILDREN_SHOWN = 30
 
 
-def fetch_family(space: SpaceReader, task: Row) -> Row | None:
-    """Return a task's family with the first page of its children, or None if the node is of an earlier release.
-
-    If the task has children, `cost` is what all have spent.
-    """
-    family = _find(space, f"/tasks/{task['id']}/family", limit=CHILDREN_SHOWN)
-    if family is not None and family["counts"]:
-        family["cost"] = _find(space, f"/tasks/{task['id']}/cost")
+def fetch_family(space: SpaceReader, task: Row) -> Row:
+    """Return a task's family with the first page of its children. If it has any, `cost` is what all have spent."""
+    family = space.get(f"/tasks/{task['id']}/family", limit=CHILDREN_SHOWN)
+    if family["counts"]:
+        family["cost"] = space.get(f"/tasks/{task['id']}/cost")
     return family
-
-
-def _find(space: SpaceReader, path: str, limit: int | None = None) -> Row | None:
-    try:
-        return space.get(path, limit=limit)
-    except ApiResponseError as error:
-        if error.code != "NOT_FOUND":
-            raise
-        return None
 
 
 def family_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:

@@ -18,7 +18,7 @@ def read_report(space: SpaceReader, **query: object) -> tuple[list[Row], dict[st
     for _ in range(READS_MAX):
         pages = list(space.pages("/spending", **query))
         rows = _merge(row for page in pages for row in page["spending"])
-        listed = [period for page in pages for period in page.get("periods", ())]  # an earlier build has none
+        listed = [period for page in pages for period in page["periods"]]
         periods = {period["budgetId"]: period for period in listed}
         same_periods = all(period["start"] == periods[period["budgetId"]]["start"] for period in listed)
         if same_periods and (query["period"] != "previous" or _adds_up(rows, periods)):

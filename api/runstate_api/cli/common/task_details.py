@@ -87,8 +87,10 @@ def detail_lines(task: Row, attempts: list[Row], history: Row | None, now: datet
     if "retriedAs" in task:
         yield f"It was retried as {task['retriedAs']}"
     elif task.get("outcomeReason") == GATHER_ENDED:
-        advice = "; if the gather has a name and failed, retrying the job that called it runs this one again"
-        yield "Its gather ended before it did" + advice
+        yield (
+            "Its gather ended before it did; if the gather has a name and failed, retrying the job that called it runs "
+            "this one again"
+        )
     yield from _hook_lines(task)
     if "input" in (kept := {**(history or {}), **task}):
         yield from _block("Input", _format_json(kept["input"]))

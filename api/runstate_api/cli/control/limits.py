@@ -198,7 +198,7 @@ def _set(arguments: argparse.Namespace) -> int:
     if not named and arguments.kind and "key" not in given:
         return _create(arguments, space, KINDS[arguments.kind])
     fitting = [(kind, row) for kind, row in named if not mismatch(kind, arguments)]
-    if given == {"per"}:  # released scripts mean the rate limit, even if a budget has the same name
+    if given == {"per"}:  # alone, it means the rate limit, even if a budget has the same name
         fitting = [(kind, row) for kind, row in fitting if kind is LIMIT] or fitting
     remedy = "" if "key" in given else ". To create it, pass --kind"
     kind, before = _only(fitting or named, found, arguments.name, remedy)

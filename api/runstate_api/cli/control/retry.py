@@ -34,8 +34,8 @@ def register(commands: Commands) -> None:
         help="run failed or cancelled jobs again",
         description="Run failed jobs again. Each gets a new job with the same key and input and all its attempts, "
         "and the failed job stays as a record. A job that was retried stands for its latest generation. Jobs of a "
-        "run that has ended cannot be retried: naming one is an error, and --all skips them. A "
-        "job that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled. "
+        "run that has ended cannot be retried: naming one is an error, and --all skips them. "
+        "A job that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled. "
         "A retried job also reopens the work that it waits for: failed jobs and once keys, and "
         "the jobs that its named gather cancelled. --all does not count the jobs that a worker reopens first.",
     )

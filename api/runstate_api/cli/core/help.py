@@ -4,7 +4,7 @@ import argparse
 import shutil
 import textwrap
 
-# `transfer` and `tasks` are left out. They are aliases of `cluster transfer` and `jobs`.
+# `transfer` is left out, because it is a short form of `cluster transfer`.
 GROUPS = {
     "Get started": ("up", "demo", "mcp", "meter", "completion"),
     "Monitor work": ("top", "runs", "jobs", "queues", "holders", "waits", "spending", "events", "tail", "explain"),

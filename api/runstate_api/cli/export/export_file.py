@@ -1,13 +1,11 @@
 """Read an export file, and check that it is complete before anything is imported.
 
-The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
-detected only inside a line, or between a queue and its settings.
+The first line of an export gives its format and the number of lines. The oldest exports have no such count. For those,
+a cut is detected only inside a line, or between a queue and its settings.
 
-Format 2 adds lines that an earlier importer would turn into new work. Formats 3, 4, 5, 7 and 8 add the fields of
-those feature levels, which it would drop. An export has the lowest format that its lines need.
+Each format only adds lines and fields to the one before it, so one reader serves them all.
 """
 
-import codecs
 import json
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -16,11 +14,11 @@ from typing import Any
 import msgspec
 
 from runstate_api.cli.core.errors import CommandError
-from runstate_statemachine.primitives.tasks import options
-from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
+from runstate_cluster.runtime.text_files import NOT_UTF_8
 from runstate_statemachine.schema.plurals import pluralize
 
-FORMATS = (1, 2, 3, 4, 5, 7, 8)
+FORMAT = 8  # which the exporter writes
+FORMATS = (1, 2, 3, 4, 5, 7, FORMAT)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
@@ -30,37 +28,9 @@ LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "back
 OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.
 PAYLOADS = ("payload", "result", "outcome", "messages", "question", "input")
-OPTION_LEVELS = {JSON_NAMES[name]: level for name, level in options.LEVELS.items()}  # of tasks and schedules
-LEVEL_3_FIELDS = {  # by type
-    "run": {"key", "tags"},
-    "once": {"ttlMs"},
-    "budget": {"perRun", "byTag"},
-}
-LEVEL_3_TYPES = ("schedule", "group", "budgetKey")
-LEVEL_4_FIELDS = {"retriedAt", "originId", "cause", "resent", "byGroup", "ownerKey", "itemized", "rows", "hasHistory"}
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]
-
-
-def format_of(line: Line) -> int:
-    """Return the lowest format that has this line."""
-    if line.keys() & {"ownerStep", "unstreamed", "onFailure", "input", "undone"}:
-        return 8
-    rows = line.get("records", ())
-    if any(row.keys() & {"isQuestion", "answer", "closes"} for row in rows):
-        return 7
-    if "keptUntil" in line or any("topics" in row for row in rows):
-        return 5
-    if line.keys() & LEVEL_4_FIELDS:
-        return 4
-    if line["type"] in ("task", "schedule") and (level := max(OPTION_LEVELS.get(name, 1) for name in line)) >= 3:
-        return level
-    cancelled_with_input = line.get("state") == "CANCELLED" and "payload" in line
-    if line["type"] in LEVEL_3_TYPES or line.keys() & LEVEL_3_FIELDS.get(line["type"], ()) or cancelled_with_input:
-        return 3
-    in_format_1 = {"once": ("DONE", "FAILED"), "message": ("WAITING", "DEAD"), "timer": (None,)}.get(line["type"])
-    return 1 if in_format_1 is None or line.get("state") in in_format_1 else 2
 
 
 def is_remembered(line: Line) -> bool:
@@ -72,7 +42,7 @@ def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
     """Yield each line that is not blank, with its number in the file. Raises CommandError."""
     number, text = 0, "\n"
     try:
-        with file.open(encoding=_encoding(file)) as source:
+        with file.open(encoding="utf-8-sig") as source:
             while text := source.readline(LINE_CHARACTERS_MAX):
                 number += 1
                 if text.strip():
@@ -80,7 +50,7 @@ def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
     except OSError as error:
         raise CommandError(f"failed to read {file}: {error.strerror}") from None
     except UnicodeError:
-        raise CommandError(f"{file} is not UTF-8 text, or is truncated inside a character. {COPY_AGAIN}") from None
+        raise CommandError(f"failed to read {file}: it {NOT_UTF_8} If it was truncated, copy it again.") from None
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         if _is_cut_off(text, error):
             raise CommandError(f"{file} is truncated: it ends inside line {number}. {COPY_AGAIN}") from None
@@ -168,12 +138,6 @@ def _check_count(file: Path, count: int, expected: object) -> None:
         f"{file} {cause}: it has {pluralize(count, 'line')}, but was exported with {expected!r}. {COPY_AGAIN}. "
         f'If you edited it on purpose, set "lines" to {count} in its first line'
     )
-
-
-def _encoding(file: Path) -> str:
-    """Return the file's encoding. Windows PowerShell redirects output as UTF-16, with a byte order mark."""
-    with file.open("rb") as source:
-        return "utf-16" if source.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "utf-8-sig"
 
 
 def _is_cut_off(text: str, error: Exception) -> bool:

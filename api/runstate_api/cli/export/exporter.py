@@ -16,8 +16,8 @@ run in which it would be retried. The run of an unfinished, unnamed group become
 of its `useRun` tasks work there, and not in its parent. A task keeps its `originId` and `retriedAt`, and a failed one
 its `cause`. A durable job keeps its history (`history_lines`).
 
-A budget that resets is `itemized`: the `spending` lines that follow it restore its current and
-previous periods, with their totals by model and tag. The importer charges the spending of any other budget as one sum.
+A budget that resets is `itemized`: the `spending` lines that follow it restore its current and previous periods, with
+their totals by model and tag. The importer charges the spending of any other budget as one sum.
 
 Whatever keeps work from being repeated is exported too: finished messages that have a work key, ended timers that keep
 their name, and the fingerprint of a `once` key without a result, which directs other work to its own key. So are the
@@ -39,7 +39,6 @@ budget keys, the turns of partitions, streams, events, the audit log and API key
 
 import sys
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
@@ -53,7 +52,7 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.export.backup_loader import load_space
 from runstate_api.cli.export.budget_lines import budget_key_lines, has_periods, spending_lines
-from runstate_api.cli.export.export_file import Line, format_of
+from runstate_api.cli.export.export_file import FORMAT, Line
 from runstate_api.cli.export.group_lines import NamedGroups, refuse_unfinished_retries
 from runstate_api.cli.export.history_lines import with_histories
 from runstate_api.cli.export.line_fields import expiry, optional_time, plain, space_records, without_none
@@ -144,11 +143,11 @@ def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> It
     if space is None or space.deleted:
         names = ", ".join(f"{one.id} ({one.name})" for one in view.rows(SPACES).all() if not one.deleted)
         raise ApiError(NOT_FOUND, f"space {space_id!r} not found; available spaces: {names or 'none'}")
-    formats = Counter(map(format_of, _contents(view)))  # a first pass, so that the lines are never all in memory
+    count = sum(1 for _ in _contents(view))  # a first pass, so that the lines are never all in memory
     head = {
         "type": "space",
-        "format": max(formats, default=1),
-        "lines": 1 + formats.total(),
+        "format": FORMAT,
+        "lines": 1 + count,
         "id": space.id,
         "name": space.name,
         "settings": plain(SettingsView(*msgspec.structs.astuple(space.settings))),
@@ -165,7 +164,7 @@ def _contents(view: View) -> Iterator[Line]:
         for row in plain(declared.handle(view, declared.request()))[field]:
             line = {"type": type_, **{name: row[name] for name in exported if row.get(name) is not None}}
             if type_ == "budget" and row["spent"] != amounts.text(amounts.join(int(row["spentMinor"])), row["scale"]):
-                line["spent"] = row["spent"]  # only where it differs, because importing it needs feature level 2
+                line["spent"] = row["spent"]  # it has a fraction of a minor unit
             earlier = without_none(earlier=settings_history.changes(view, row["id"]) or None)
             if type_ == "mailbox":
                 set_ = {name: row[name] for name in MAILBOX_SETTINGS if row.get(name) is not None}

@@ -14,6 +14,7 @@ from typing import TextIO
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient, new_key, operator_call
 from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.client.space_writer import require_current_level
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.export.export_file import Export, Line, check_export, is_remembered, read_lines
 from runstate_api.cli.export.line_importer import DeadlinePassedError, LineImporter
@@ -55,6 +56,7 @@ class Importer:
         export = check_export(self._file, LineImporter.CREATORS)
         self.counted = "lines" in export.head
         cluster = operator_call(self._connection, "GET", "/admin/v1/cluster")
+        require_current_level(cluster["featureLevel"])
         with self._progress.open("a", encoding="utf-8") as progress:  # fail before creating the space if unwritable
             try:
                 fcntl.flock(progress, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -146,7 +148,7 @@ class Importer:
                 )
             for text in takewhile(lambda text: text.endswith(b"\n"), recorded):
                 step, size = json.loads(text), size + len(text)
-                done, finished = step["line"], step.get("finished", finished)  # earlier builds lift no limits
+                done, finished = step["line"], step.get("finished", finished)
                 if step["id"] is not None:
                     self._ids[step["id"]] = step["made"]
         os.truncate(self._progress, size)  # drop a partial last record; its line is imported again

@@ -15,17 +15,20 @@ from typing import ClassVar
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient
-from runstate_api.cli.export.export_file import OPTION_LEVELS, REFERENCES, Export, Line
+from runstate_api.cli.export.export_file import REFERENCES, Export, Line
 from runstate_api.cli.export.temporary_limits import TemporaryLimits
 from runstate_api.cli.export.unrecorded_objects import UnrecordedObjects
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.queues.records import UNSETTLED
+from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
+from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 from runstate_statemachine.schema.types import time_ms, time_text
 
 LEASE_SECONDS = 5  # a resumed import waits up to this long for the interrupted one's lease to expire
 POLL_INTERVAL_SECONDS = 0.2
 POLL_TIMEOUT_SECONDS = 60.0
+TASK_OPTIONS = tuple(JSON_NAMES[name] for name in options.LEVELS)
 HOLDER = {"holder": "import", "holderSession": "import", "leaseSeconds": LEASE_SECONDS}
 FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
 RUN_ENDINGS = {None: None, "EXPIRED": None, "COMPLETED": "complete", "CANCELLED": "cancel"}  # state -> action
@@ -210,7 +213,7 @@ class LineImporter:
         return id_
 
     def _submit(self, line: Line, *, runnable: bool) -> Line:
-        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "originId", "keepPosition", *OPTION_LEVELS)
+        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "originId", "keepPosition", *TASK_OPTIONS)
         if runnable:
             submit["input"] = line["payload"]
         if "retriedAt" in line:

@@ -1,7 +1,7 @@
 """Make a started local cluster ready for clients.
 
-This bootstraps the cluster, waits for the nodes, and makes sure that `DIR/env` has a valid API key. Each step is
-idempotent, so the next start completes an interrupted one.
+This bootstraps the cluster, waits for the nodes and the current feature level, and makes sure that `DIR/env` has a
+valid API key. Each step is idempotent, so the next start completes an interrupted one.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Callable
 
+from runstate_api.cli.admin.feature_level import describe_raise
 from runstate_api.cli.client.env_file import (
     API_KEY,
     BASE_URL,
@@ -19,7 +20,14 @@ from runstate_api.cli.client.env_file import (
     read_environment_file,
     write_environment_file,
 )
-from runstate_api.cli.client.http import UnreachableError, new_key, operator_call, operator_list, request
+from runstate_api.cli.client.http import (
+    ClusterUnavailableError,
+    UnreachableError,
+    new_key,
+    operator_call,
+    operator_list,
+    request,
+)
 from runstate_api.cli.client.readiness import probe
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
@@ -34,7 +42,6 @@ SPACE_NAME = "default"
 ALL_READY_SECONDS = 20.0
 _PROBE_PAUSE_SECONDS = 0.1
 _REMIND_SECONDS = 10.0
-_CONNECTED_SECONDS = 5.0  # two ready followers may not be connected to each other yet
 
 Report = Callable[[str], None]
 
@@ -50,7 +57,6 @@ async def prepare(local: LocalCluster, report: Report, *, patience_seconds: floa
         local.state.cluster_id = await _bootstrap(local)
         local.save()
     await _wait_until_ready(local, report, patience_seconds)
-    await asyncio.to_thread(_raise_feature_level, local, report)
     values = await asyncio.to_thread(_ensure_environment, local)
     return {name: value for name, value in values.items() if name != OPERATOR_KEY}
 
@@ -78,11 +84,14 @@ async def _wait_until_ready(local: LocalCluster, report: Report, patience_second
         ]
         # A ready node has a leader, and so a quorum. Counting nodes would include those that were removed.
         has_quorum = len(waiting) < len(probes)
-        if not waiting or (time.monotonic() - began > ALL_READY_SECONDS and has_quorum):
+        if waiting and not (time.monotonic() - began > ALL_READY_SECONDS and has_quorum):
+            line = f"waiting for {', '.join(waiting)}"
+        elif obstacle := await asyncio.to_thread(_why_not_raised, local):
+            line = f"waiting for feature level {FEATURE_LEVEL}: {obstacle}"
+        else:
             if waiting:
                 report(f"continuing without {', '.join(waiting)}; check progress with `runstate status`")
             return
-        line = f"waiting for {', '.join(waiting)}"
         is_news = line != last_line or time.monotonic() - reported_at > _REMIND_SECONDS
         if is_news and time.monotonic() - began >= patience_seconds:
             report(line)
@@ -90,21 +99,14 @@ async def _wait_until_ready(local: LocalCluster, report: Report, patience_second
         await asyncio.sleep(_PROBE_PAUSE_SECONDS)
 
 
-def _raise_feature_level(local: LocalCluster, report: Report) -> None:
-    """Enable this build's features: all local nodes run it, so there is no rolling upgrade to wait for."""
+def _why_not_raised(local: LocalCluster) -> str:
+    """Return why the leader has not yet raised the cluster to the level that clients need, or "" if it has."""
     operator = Connection(tuple(member.url for member in local.members), local.operator_key)
-    deadline = time.monotonic() + _CONNECTED_SECONDS
-    while (level := operator_call(operator, "GET", "/admin/v1/cluster")["featureLevel"]) < FEATURE_LEVEL:
-        try:
-            operator_call(operator, "POST", "/admin/v1/cluster/feature-level", {"featureLevel": FEATURE_LEVEL})
-        except CommandError as error:
-            if time.monotonic() < deadline:
-                time.sleep(_PROBE_PAUSE_SECONDS)
-                continue
-            report(f"failed to raise the feature level from {level}: {error}; will retry at the next start")
-        else:
-            report(f"raised the feature level to {FEATURE_LEVEL}; older releases can no longer open this directory")
-        return
+    try:
+        view = operator_call(operator, "GET", "/admin/v1/cluster")
+    except ClusterUnavailableError as error:
+        return str(error)
+    return describe_raise(view) if view["featureLevel"] < FEATURE_LEVEL else ""
 
 
 def _ensure_environment(local: LocalCluster) -> dict[str, str]:

@@ -17,6 +17,7 @@ from runstate.llm import Meter
 from runstate_api.cli.client.http import ClusterUnavailableError
 from runstate_api.cli.client.settings import Connection, find_connection, is_configured
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.client.space_writer import require_current_level
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError, missing_extra_error
 from runstate_api.cli.core.messages import report
 from runstate_api.cli.core.process import exit_status, holding_signals, run_command
@@ -42,6 +43,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         with private_server() if is_private else nullcontext(find_connection(arguments)) as connection:
             space = _read(connection)
+            require_current_level(space.feature_level)
             options = meter_options(arguments, space)
             _check_prices(options)
             if is_private:

@@ -76,9 +76,8 @@ def explain_one(
             kinds = dict.fromkeys("an answer" if "questionId" in wait else "a message" for wait in waits)
             awaited = " and ".join(kinds) or "other jobs"
             lines[0 if latest is None else -1] = f"{_subject(response)} is paused and waits for {awaited}"
-        if (family := fetch_family(space, current)) is not None:
-            response["family"] = family
-            lines += family_lines(family, current, now)
+        response["family"] = fetch_family(space, current)
+        lines += family_lines(response["family"], current, now)
         if history is not None:
             response["history"] = history
             lines += history_lines(history, current, now, limit)

@@ -23,7 +23,6 @@ WAITING_HEADINGS = ("ID", "QUEUE", "LABEL", "TOPIC", "WAITED", "DEADLINE")
 def register(commands: Commands) -> None:
     jobs = commands.add_parser(
         "jobs",
-        aliases=["tasks"],
         help="list jobs",
         description="List a space's jobs. By default, show running jobs and then pending ones. Use `runstate "
         "explain JOB` to see why a job has not started. "

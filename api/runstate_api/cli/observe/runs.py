@@ -59,7 +59,7 @@ def _run(arguments: argparse.Namespace) -> int:
     parent_id = find_run(space, arguments.of_run)
     rows = list(islice(_matches(space, arguments, None if state == "ALL" else state, parent_id), arguments.limit + 1))
     order, hint = ("newest", "") if arguments.newest else ("oldest", ", or use --newest")
-    hint = f"{hint}; to narrow the list, use --since, --until, --tag or --key"
+    hint += "; to narrow the list, use --since, --until, --tag or --key"
     shown = [_cells(run, space.now) for run in rows[: arguments.limit]]
     headings = [name for name in HEADINGS if name not in ("KEY", "TAGS") or any(cells[name] for cells in shown)]
     which = "runs" if state == "ALL" else f"{state.lower()} runs"

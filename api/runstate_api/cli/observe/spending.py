@@ -23,7 +23,7 @@ LABELS = {
     "OTHER_MODELS": "(other models)",
     "NO_TAG": "(no tag)",
     "IDLE_TAGS": "(idle values)",
-    "UNTRACKED": "(before feature level 2)",
+    "UNTRACKED": "(not itemized)",
 }
 
 
