@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any, NoReturn
+lazy from importlib.metadata import PackageNotFoundError, version
 
 if sys.platform == "win32":  # before the commands import modules that Windows lacks
     sys.exit("runstate: the server and its commands do not run on Windows. Run them in WSL (`wsl --install`).")
@@ -46,8 +47,6 @@ class _Parser(argparse.ArgumentParser):
 class _Version(argparse.Action):
     # Look the version up on demand, because the lookup takes a quarter of a command's startup time.
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
-        from importlib.metadata import PackageNotFoundError, version
-
         try:
             print(f"runstate {version('runstate-cluster')}")
         except PackageNotFoundError:

@@ -6,10 +6,10 @@ shtab generates the script from the argument parsers. It is static, so completin
 import argparse
 import shlex
 from functools import partial
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+lazy import shtab
+
+from runstate_api.cli.core.types import Commands
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -32,8 +32,6 @@ def register(commands: Commands, root: argparse.ArgumentParser) -> None:
 
 
 def _run(root: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
-    import shtab
-
     def prepare(parser: argparse.ArgumentParser) -> None:
         parser.description = None  # shtab would show it instead of the command's one-line summary
         for action in parser._actions:

@@ -4,10 +4,9 @@ The arguments repeat those of `runstate.mcp.command`, because importing the SDK 
 """
 
 import argparse
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
+lazy from runstate.mcp.command import run
 
 
 def register(commands: Commands) -> None:
@@ -48,6 +47,4 @@ def register(commands: Commands) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from runstate.mcp.command import run
-
     return run(arguments)

@@ -3,7 +3,7 @@
 import argparse
 import json
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call, operator_list
@@ -14,9 +14,10 @@ from runstate_api.cli.control.changes import add_confirmation_option
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
+lazy from runstate_api.cli.client.backup_io import parse_file_path
+lazy from runstate_api.cli.export.exporter import export
+lazy from runstate_api.cli.export.importer import Importer
 
 
 def register(commands: Commands) -> None:
@@ -184,17 +185,12 @@ def _used(space: dict[str, Any]) -> str:
 
 
 def _export(arguments: argparse.Namespace) -> int:
-    from runstate_api.cli.export.exporter import export
-
     connection = None if arguments.backup else find_connection(arguments)
     export(arguments.space_id, arguments.file, arguments.backup, connection)
     return 0
 
 
 def _import(arguments: argparse.Namespace) -> int:
-    from runstate_api.cli.client.backup_io import parse_file_path
-    from runstate_api.cli.export.importer import Importer
-
     file = parse_file_path(arguments.file)
     importer = Importer(find_connection(arguments), file, arguments.name, arguments.organization)
     try:

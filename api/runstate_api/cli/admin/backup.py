@@ -7,7 +7,6 @@ holds either a complete backup or its previous contents.
 import argparse
 import json
 import sys
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.backup_io import (
     EXIT_INVALID_BACKUP,
@@ -20,10 +19,9 @@ from runstate_api.cli.client.backup_io import (
 from runstate_api.cli.client.settings import add_connection_options, find_connection
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import table
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
-    from runstate_cluster.backup.verify import BackupSummary
+from runstate_api.cli.core.types import Commands
+lazy from runstate_cluster.backup.format import BackupError, Reader
+lazy from runstate_cluster.backup.verify import BackupSummary, verify_backup
 
 
 def register(commands: Commands) -> None:
@@ -67,9 +65,6 @@ def _backup(arguments: argparse.Namespace) -> int:
 
 
 def _verify(arguments: argparse.Namespace) -> int:
-    from runstate_cluster.backup.format import BackupError, Reader
-    from runstate_cluster.backup.verify import verify_backup
-
     with open_backup(arguments.file) as source:
         try:
             summary = verify_backup(Reader(source))

@@ -1,11 +1,7 @@
 """`runstate cluster`: group the status, leadership transfer and feature level commands."""
 
-from typing import TYPE_CHECKING
-
 from runstate_api.cli.admin import feature_level, status, transfer
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 
 def register(commands: Commands) -> None:

@@ -7,14 +7,12 @@ connected and supports the new one. This command shows which members hold it bac
 import argparse
 import json
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from runstate_api.cli.client.http import operator_call
 from runstate_api.cli.client.settings import configure_operator_command, find_connection
+from runstate_api.cli.core.types import Commands
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 
 def register(actions: Commands) -> None:

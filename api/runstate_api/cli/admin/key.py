@@ -6,7 +6,6 @@
 import argparse
 import json
 import sys
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import new_key, operator_call, operator_list
@@ -14,11 +13,9 @@ from runstate_api.cli.client.settings import Connection, configure_operator_comm
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
+from runstate_api.cli.core.types import Commands
 from runstate_statemachine.core.declarations import Permission
 from runstate_statemachine.tenancy.api_keys import OVERLAP_SECONDS_DEFAULT
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 PERMISSIONS = [str(permission) for permission in Permission]
 

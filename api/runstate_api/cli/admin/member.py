@@ -2,7 +2,6 @@
 
 import argparse
 import json
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call
@@ -11,11 +10,9 @@ from runstate_api.cli.client.settings import configure_operator_command, find_co
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
+from runstate_api.cli.core.types import Commands
 from runstate_cluster.config.addresses import parse_address
 from runstate_cluster.config.node_config import is_node_id
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 REMOVE_WAIT_SECONDS = 60
 _NOT_ADMITTED = "not admitted"

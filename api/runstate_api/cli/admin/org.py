@@ -2,16 +2,14 @@
 
 import argparse
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call, operator_list
 from runstate_api.cli.client.settings import configure_operator_command, find_connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 PATH = "/admin/v1/organizations"
 # Maps each flag to its plan field and help text.

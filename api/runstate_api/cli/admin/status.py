@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -29,10 +29,8 @@ from runstate_api.cli.client.settings import Connection, add_connection_options,
 from runstate_api.cli.core.durations import format_duration
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import table
+from runstate_api.cli.core.types import Commands
 from runstate_statemachine.schema.types import time_text
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 HEALTHY, DEGRADED, NO_LEADER = 0, 1, 2
 

@@ -2,13 +2,10 @@
 
 import argparse
 import json
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import operator_call
 from runstate_api.cli.client.settings import configure_operator_command, find_connection
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 
 def register(commands: Commands) -> None:

@@ -7,16 +7,16 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 from urllib.parse import urlsplit
 
 from runstate_api.cli.client.connections import FAILURES, connection_to, describe_failure
 from runstate_api.cli.client.proxy import ProxyChoice
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-
-if TYPE_CHECKING:
-    from runstate_cluster.backup.verify import BackupSummary
+lazy from runstate_cluster.backup.format import BackupError, Reader
+lazy from runstate_cluster.backup.verify import BackupSummary, verify_backup
+lazy from runstate_cluster.runtime.filesystem import sync_directory, sync_file
 
 STDOUT = "-"
 TIMEOUT_SECONDS = 45.0  # the node aborts a transfer that stalls for 30 s
@@ -43,8 +43,6 @@ def atomic_write(path: Path) -> Iterator[BinaryIO]:
 
     If the path is a symbolic link, such as /dev/stdout, the link's target is replaced.
     """
-    from runstate_cluster.runtime.filesystem import sync_directory, sync_file
-
     path = Path(os.path.realpath(path))
     temporary = path.with_name(f".{path.name}.{os.getpid()}.new")
     with suppress(OSError):
@@ -104,9 +102,6 @@ def take_backup(connection: Connection, sink: BinaryIO) -> BackupSummary:
 
 
 def _download(endpoint: str, key: str, proxy: ProxyChoice, sink: BinaryIO) -> BackupSummary:
-    from runstate_cluster.backup.format import BackupError, Reader
-    from runstate_cluster.backup.verify import verify_backup
-
     connection = connection_to(endpoint, TIMEOUT_SECONDS, proxy)
     path = urlsplit(endpoint).path + "/admin/v1/backup"
     try:

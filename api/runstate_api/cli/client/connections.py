@@ -3,15 +3,13 @@
 import http.client
 import socket
 import ssl
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 from runstate_api.cli.client.env_file import CA_FILE
 from runstate_api.cli.client.proxy import PROXY, ProxyChoice
 from runstate_api.cli.client.tls import tls_context
-
-if TYPE_CHECKING:
-    from runstate._proxy import Proxy
+lazy from runstate._proxy import Proxy
 
 FAILURES = (OSError, UnicodeError, http.client.HTTPException)  # what a request on a connection can raise
 

@@ -5,12 +5,10 @@ The SDK interprets the setting. It is slow to import, so it is loaded only if th
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-
-if TYPE_CHECKING:
-    from runstate._proxy import Proxy
+lazy from runstate._proxy import Proxy, choose
+lazy from runstate.errors import ConfigError
 
 PROXY = "RUNSTATE_PROXY"
 
@@ -32,9 +30,6 @@ def find_proxy(flag: str | None) -> ProxyChoice:
 
 
 def _choose(flag: str | None, endpoints: list[str]) -> dict[str, Proxy]:
-    from runstate._proxy import choose
-    from runstate.errors import ConfigError
-
     try:
         return choose(flag, endpoints, "--proxy")
     except ConfigError as error:

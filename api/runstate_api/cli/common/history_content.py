@@ -8,6 +8,8 @@ from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.common.listing import Row
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize
+lazy from runstate._operations.durable.history.content import read_contents
+lazy from runstate.config import resolve_payload_store
 
 SHOWN_CHARACTERS = 5_000  # of one text; a summary is shorter
 
@@ -28,9 +30,6 @@ def requiring_permission() -> Iterator[None]:
 
 def add_contents(records: list[Row], messages: list[Row]) -> list[Row]:
     """Return the model calls, steps and waits among all records, with a `content` in place of each body."""
-    from runstate._operations.durable.history.content import read_contents  # the SDK is slow to import
-    from runstate.config import resolve_payload_store
-
     contents = read_contents(records, messages, resolve_payload_store())
     listed = [record for record in records if "state" in record]
     for record in listed:

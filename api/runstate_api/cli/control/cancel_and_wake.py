@@ -1,16 +1,13 @@
 """`runstate cancel` and `runstate wake`: end an unfinished job, or its delay."""
 
 import argparse
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.listing import Row, find_queue
 from runstate_api.cli.common.task_lookup import TASK_HELP, UNFINISHED, describe_task, find_task
 from runstate_api.cli.control.changes import configure_command, report
+from runstate_api.cli.core.types import Commands
 from runstate_statemachine.schema.plurals import pluralize
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: Commands) -> None:

@@ -4,7 +4,6 @@ import argparse
 import json
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.client.space_writer import SpaceWriter
@@ -35,9 +34,7 @@ from runstate_api.cli.control.limit_settings import (
 )
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table, terminal_width
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 BALANCE = ("available", "availableMinor", "spentMinor", "reservedMinor")  # fields that compare use with the limit
 

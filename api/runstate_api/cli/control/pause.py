@@ -1,14 +1,11 @@
 """`runstate pause` and `runstate resume`: stop and restart the deliveries of a queue."""
 
 import argparse
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.listing import find_queue
 from runstate_api.cli.control.changes import configure_command, report
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 STATES = {"pause": "is paused: it accepts jobs, but starts none", "resume": "is delivering"}
 

@@ -2,7 +2,7 @@
 
 import argparse
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.client.space_writer import SpaceWriter
@@ -11,10 +11,8 @@ from runstate_api.cli.control.changes import add_confirmation_option, configure_
 from runstate_api.cli.control.tagged_runs import add_tag_option, describe_tags, find_tagged, show_runs
 from runstate_api.cli.core.durations import format_duration, whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_statemachine.schema.plurals import pluralize
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 WAIT_MS = 3_000  # per long poll; shorter than the timeout of a request
 IN_USE = "a client still holds a lease or a budget reservation"

@@ -4,7 +4,6 @@ import argparse
 import json
 import sys
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import segment
@@ -22,10 +21,8 @@ from runstate_api.cli.common.task_lookup import (
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize
+from runstate_api.cli.core.types import Commands
 from runstate_statemachine.schema.plurals import pluralize
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: Commands) -> None:

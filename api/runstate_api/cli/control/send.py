@@ -2,7 +2,6 @@
 
 import argparse
 import sys
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -11,10 +10,11 @@ from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.task_lookup import TASK_HELP, UNFINISHED, describe_task, find_task
 from runstate_api.cli.control.changes import configure_command, report
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_cluster.runtime.text_files import EncodingError, decode_text
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+lazy from runstate._values import payloads
+lazy from runstate.config import resolve_payload_store
+lazy from runstate.errors import RunstateError
 
 
 def register(commands: Commands) -> None:
@@ -83,10 +83,6 @@ def _answer(arguments: argparse.Namespace) -> int:
 
 def _store_if_large(space: SpaceWriter, data: object) -> object:
     """Return what to send for a message: its data, or a reference into the store of RUNSTATE_PAYLOAD_STORE."""
-    from runstate._values import payloads  # the SDK is slow to import
-    from runstate.config import resolve_payload_store
-    from runstate.errors import RunstateError
-
     try:
         prepared = payloads.prepare_message(resolve_payload_store(), data)
         if isinstance(prepared, payloads.Upload):

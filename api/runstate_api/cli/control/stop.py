@@ -1,7 +1,6 @@
 """`runstate stop`: cancel a run and its descendants."""
 
 import argparse
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
@@ -9,10 +8,8 @@ from runstate_api.cli.common.run_lookup import choose_run, describe_run
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
 from runstate_api.cli.control.tagged_runs import add_tag_option, describe_tags, find_tagged, show_runs
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_statemachine.schema.plurals import pluralize
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 
 def register(commands: Commands) -> None:

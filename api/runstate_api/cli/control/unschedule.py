@@ -1,7 +1,6 @@
 """`runstate unschedule`: delete a queue's schedule."""
 
 import argparse
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row, add_run_option, find_queue
@@ -9,9 +8,7 @@ from runstate_api.cli.common.queue_details import format_recurrence
 from runstate_api.cli.common.run_lookup import describe_run, find_run
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
 from runstate_api.cli.core.errors import CommandError
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 
 def register(commands: Commands) -> None:

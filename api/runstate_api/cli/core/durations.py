@@ -9,6 +9,9 @@ from argparse import ArgumentTypeError
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
+lazy from runstate.errors import ConfigError
+lazy from runstate.units import parse_duration
+
 _QUOTED = r"""(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""  # a name, which can itself be a timestamp
 _QUOTED_OR_TIME = re.compile(_QUOTED + r"|(?:(until|at) )?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)")
 
@@ -24,10 +27,6 @@ def duration(text: str) -> float:
     with suppress(ValueError):
         if text.isascii() and math.isfinite(seconds := float(text)):
             return seconds
-
-    from runstate.errors import ConfigError
-    from runstate.units import parse_duration
-
     try:
         return parse_duration(text, "")
     except ConfigError as error:  # argparse names the flag, and a flag cannot be a timedelta

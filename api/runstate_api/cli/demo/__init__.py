@@ -13,10 +13,9 @@ Only `scenario.py` and `worker.py` import the SDK. Neither is loaded for `--help
 """
 
 import argparse
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
+lazy from runstate_api.cli.demo.session import run_demo
 
 
 def register(commands: Commands) -> None:
@@ -33,6 +32,4 @@ def register(commands: Commands) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from runstate_api.cli.demo.session import run_demo
-
     return run_demo()

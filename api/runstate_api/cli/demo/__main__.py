@@ -5,13 +5,12 @@ from pathlib import Path
 
 from runstate_api.cli.core.errors import EXIT_FAILED
 from runstate_api.cli.node.parent_watch import die_with
+lazy from runstate_api.cli.demo.worker import work
 
 
 def main(demo_pid: str, record_path: str) -> int:
     if not die_with(int(demo_pid)):
         return EXIT_FAILED
-    from runstate_api.cli.demo.worker import work
-
     work(Path(record_path))
     return 0
 

@@ -7,13 +7,21 @@ import sys
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from msgspec.json import encode
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_api.core.unsafe_text import escape_json
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+lazy from runstate_api.cli.inspect.decoding import describe_entry, describe_record
+lazy from runstate_cluster.storage.data_directory import SNAPSHOT_FOLDER, WAL_FOLDER
+lazy from runstate_cluster.storage.snapshot_copy import read_records
+lazy from runstate_cluster.storage.snapshot_format import SnapshotError
+lazy from runstate_cluster.wal.offline_reader import copy_wal
+lazy from runstate_cluster.wal.records import WalError
+lazy from runstate_statemachine.core.declarations import OPERATIONS
+lazy from runstate_statemachine.store.tables import TABLES
 
 
 def register(commands: Commands) -> None:
@@ -44,11 +52,6 @@ def register(commands: Commands) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from msgspec.json import encode
-
-    from runstate_cluster.storage.snapshot_format import SnapshotError
-    from runstate_cluster.wal.records import WalError
-
     try:
         try:
             for line in arguments.lines(arguments):
@@ -66,11 +69,6 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _wal(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    from runstate_api.cli.inspect.decoding import describe_entry
-    from runstate_cluster.storage.data_directory import WAL_FOLDER
-    from runstate_cluster.wal.offline_reader import copy_wal
-    from runstate_statemachine.core.declarations import OPERATIONS
-
     first, last = arguments.first, arguments.last
     if first is not None and last is not None and first > last:
         raise CommandError(f"--from {first} is greater than --to {last}; swap them", EXIT_USAGE)
@@ -101,11 +99,6 @@ def _wal(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 
 def _snapshot(arguments: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    from runstate_api.cli.inspect.decoding import describe_record
-    from runstate_cluster.storage.data_directory import SNAPSHOT_FOLDER
-    from runstate_cluster.storage.snapshot_copy import read_records
-    from runstate_statemachine.store.tables import TABLES
-
     names = set(TABLES)
     for index, table, data in read_records(_folder(arguments.data, SNAPSHOT_FOLDER)):
         names.add(table)

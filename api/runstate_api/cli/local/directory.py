@@ -32,6 +32,7 @@ from runstate_api.cli.client.env_file import CA_FILE, write_private
 from runstate_api.cli.client.settings import read_key_file
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError, missing_extra_error
 from runstate_cluster.runtime.text_files import EncodingError, decode_text
+lazy from runstate_cluster.storage.data_directory import WAL_FOLDER, cluster_of
 
 HOSTS = ("127.0.0.1", "localhost")
 DAYS = 3650
@@ -196,16 +197,12 @@ class LocalCluster:
 
     def nodes_without_wal(self) -> list[str]:
         """Return the IDs of the nodes whose WAL is missing, or [] if the cluster is not bootstrapped yet."""
-        from runstate_cluster.storage.data_directory import WAL_FOLDER
-
         if self.state.cluster_id is None:
             return []
         return [member.id for member in self.members if not (member.data / WAL_FOLDER).exists()]
 
     def cluster_ids(self) -> dict[str, str]:
         """Map each node ID to the cluster ID in its data directory, omitting nodes that have none."""
-        from runstate_cluster.storage.data_directory import cluster_of
-
         return {member.id: found for member in self.members if (found := cluster_of(member.data)) is not None}
 
     def busy_ports(self) -> list[int]:

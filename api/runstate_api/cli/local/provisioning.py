@@ -35,6 +35,7 @@ from runstate_api.cli.local.directory import LocalCluster
 from runstate_statemachine.core.declarations import Permission
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from runstate_statemachine.tenancy.api_keys import PERMISSIONS_DEFAULT
+lazy from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
 
 SPACE_NAME = "default"
 
@@ -62,8 +63,6 @@ async def prepare(local: LocalCluster, report: Report, *, patience_seconds: floa
 
 
 async def _bootstrap(local: LocalCluster) -> str:
-    from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
-
     try:
         # A new directory has a new operator key and no API keys, so no client of another cluster can use this one.
         peers = {member.id: member.peer_address for member in local.members}

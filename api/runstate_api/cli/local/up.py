@@ -15,12 +15,12 @@ import time
 import zlib
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.env_file import BASE_URL
 from runstate_api.cli.client.settings import DEFAULT_DIRECTORY
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.messages import report
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.local.command import run_on_cluster, stop_when_unused
 from runstate_api.cli.local.directory import AlreadyRunningError, LocalCluster, free_block, read_state
 from runstate_api.cli.local.provisioning import prepare
@@ -28,9 +28,7 @@ from runstate_api.cli.local.supervisor import Program, Supervisor
 from runstate_api.cli.node.restore import restore
 from runstate_cluster.config.node_config import load
 from runstate_statemachine.schema.plurals import pluralize
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+lazy from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, inspect_replica
 
 DEFAULT_NODES = 3
 DEFAULT_PORT = 7070
@@ -224,8 +222,6 @@ def _adopt_recovery(local: LocalCluster) -> bool:
 
 def _has_quorum(local: LocalCluster, lost: list[str]) -> bool:
     """Return whether the remaining nodes are a quorum of the voters, according to any remaining voter's state."""
-    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, inspect_replica
-
     for member in local.members:
         if member.id not in lost:
             try:

@@ -3,17 +3,15 @@
 import argparse
 import re
 from decimal import Decimal
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.settings import add_connection_options, is_configured
 from runstate_api.cli.common.listing import positive_integer, run_tag
 from runstate_api.cli.core.durations import duration
 from runstate_api.cli.core.startup import import_aiohttp_without_cas
+from runstate_api.cli.core.types import Commands
+lazy from runstate_api.cli.meter.session import run
 
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
-
-RATE_LIMITS = {
+RATE_LIMITS: dict[str, str] = {
     "rpm": "requests per minute",
     "tpm": "input and output tokens per minute",
     "input_tpm": "input tokens per minute",
@@ -86,6 +84,4 @@ def _dollars(text: str) -> str:
 def _run(arguments: argparse.Namespace) -> int:
     if not is_configured(arguments):  # aiohttp then reaches only the private server
         import_aiohttp_without_cas()
-    from runstate_api.cli.meter.session import run
-
-    return run(arguments)
+    return run(arguments)  # only now are the SDK and aiohttp imported

@@ -11,6 +11,7 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.process import holding_signals
 from runstate_api.cli.meter import RATE_LIMITS
+lazy from runstate_api.testing.server import MemoryServer
 
 _SHARED = {"name": "name", "charge": "charge", "tag": "tag", "parent": "run", **{each: each for each in RATE_LIMITS}}
 
@@ -29,8 +30,6 @@ def refuse_sharing(arguments: argparse.Namespace) -> None:
 @contextmanager
 def private_server() -> Iterator[Connection]:
     """Serve in a thread for the duration of the block. The command gets neither the URL nor the key."""
-    from runstate_api.testing.server import MemoryServer  # which takes longer to import than the rest of the command
-
     started, ended = Future[Connection](), Future[None]()
 
     async def serve() -> None:

@@ -9,7 +9,7 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -128,8 +128,9 @@ def _parse_env(text: str) -> dict[str, str]:
 def _parse(text: str, format_: str) -> dict[str, str]:
     if not text.strip():
         return {}
+    loaders: dict[str, Callable[[str], object]] = {"JSON": _load_json, "TOML": tomllib.loads, "YAML": _load_yaml}
     try:
-        document = {"JSON": _load_json, "TOML": tomllib.loads, "YAML": _load_yaml}[format_](text)
+        document = loaders[format_](text)
         if isinstance(document, dict):
             return dict(_flatten(document, ""))
     except ValueError, RecursionError, yaml.YAMLError:  # their messages may quote a key

@@ -6,16 +6,13 @@ command waits for that, but the promotion still completes if the wait times out.
 
 import argparse
 import json
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call
 from runstate_api.cli.client.members import wait_until_voter
 from runstate_api.cli.client.settings import configure_operator_command, find_connection
 from runstate_api.cli.core.durations import whole_seconds
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 WAIT_SECONDS = 60
 

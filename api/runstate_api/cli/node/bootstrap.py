@@ -2,15 +2,15 @@
 
 import argparse
 import asyncio
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.node.options import add_node_options, node_config
 from runstate_api.cli.node.quiet_period import UNDETECTED, add_quiet_period
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+lazy from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
+lazy from runstate_cluster.tls.contexts import CertificateError
+lazy from runstate_cluster.tls.reloader import certificates_of
 
 WAIT_SECONDS = 30
 WAIT_SECONDS_MAX = 86_400
@@ -37,10 +37,6 @@ def register(commands: Commands) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
-    from runstate_cluster.tls.contexts import CertificateError
-    from runstate_cluster.tls.reloader import certificates_of
-
     if not 1 <= arguments.wait <= WAIT_SECONDS_MAX:
         raise CommandError(f"--wait must be 1 to {WAIT_SECONDS_MAX} seconds", EXIT_USAGE)
     config = node_config(arguments)

@@ -7,13 +7,10 @@ the keys can impersonate a member or the cluster.
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError, missing_extra_error
+from runstate_api.cli.core.types import Commands
 from runstate_cluster.config.node_config import is_node_id
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 DEFAULT_DAYS = 730
 DAYS_MAX = 36_500

@@ -9,17 +9,19 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.node.options import add_node_options, node_config_with_origins
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
-    from runstate_cluster.config.node_config import NodeConfig
+lazy from runstate_api.auth.credentials import KeyFileError, read_keys
+lazy from runstate_api.http.tls import load_certificate
+lazy from runstate_cluster.config.node_config import NodeConfig
+lazy from runstate_cluster.storage.data_directory import check_location
+lazy from runstate_cluster.tls.contexts import CertificateError
+lazy from runstate_cluster.tls.reloader import certificates_of
 
 
 def register(commands: Commands) -> None:
@@ -36,8 +38,6 @@ def register(commands: Commands) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from runstate_cluster.storage.data_directory import check_location
-
     found = node_config_with_origins(arguments)
     if problems := list(find_problems(found.config)):
         raise CommandError("invalid node configuration:\n  " + "\n  ".join(problems), EXIT_USAGE)
@@ -55,11 +55,6 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def find_problems(config: NodeConfig) -> Iterator[str]:
     """Check the files and the data directory that a valid configuration refers to, and yield one line per problem."""
-    from runstate_api.auth.credentials import KeyFileError, read_keys
-    from runstate_api.http.tls import load_certificate
-    from runstate_cluster.tls.contexts import CertificateError
-    from runstate_cluster.tls.reloader import certificates_of
-
     checks: list[Callable[[], object]] = [
         lambda: read_keys(config.operator_key_file, "operator_key_file"),
         lambda: read_keys(config.metrics_key_file, "metrics_key_file"),
@@ -75,8 +70,6 @@ def find_problems(config: NodeConfig) -> Iterator[str]:
 
 
 def _check_data_directory(path: Path) -> Iterator[str]:
-    from runstate_cluster.storage.data_directory import check_location
-
     if (unsuitable := check_location(path)) is not None and unsuitable.refused:
         yield f"data = {str(path)!r}: {unsuitable.reason}"
     existing = next(folder for folder in (path, *path.parents) if folder.exists())

@@ -9,16 +9,13 @@ import http.client
 import json
 import ssl
 import time
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.node.options import add_node_options, node_config
 from runstate_cluster.config.addresses import is_wildcard, parse_address
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
-    from runstate_cluster.config.node_config import NodeConfig
+lazy from runstate_cluster.config.node_config import NodeConfig
 
 EXIT_UNHEALTHY = 1  # container engines treat this status as unhealthy
 TIMEOUT_SECONDS = 2.0

@@ -5,15 +5,18 @@ This can lose acknowledged writes, so the command does a dry run unless a flag a
 
 import argparse
 import asyncio
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
-    from runstate_cluster.bootstrap.force_new_cluster import ReplicaSummary
+lazy from runstate_cluster.bootstrap.force_new_cluster import (
+    RecoveryError,
+    ReplicaSummary,
+    inspect_replica,
+    recover_cluster,
+)
+lazy from runstate_cluster.runtime.failpoints import Failpoints
 
 ACCEPT_FLAG = "--accept-loss-of-acknowledged-writes"
 
@@ -40,9 +43,6 @@ def register(commands: Commands) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from runstate_cluster.bootstrap.force_new_cluster import RecoveryError, inspect_replica, recover_cluster
-    from runstate_cluster.runtime.failpoints import Failpoints
-
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
     try:

@@ -5,19 +5,19 @@ The new cluster has the members listed in the node's configuration, so a restore
 
 import argparse
 import asyncio
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.backup_io import STDOUT, open_backup
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
 from runstate_api.cli.node.quiet_period import UNDETECTED, add_quiet_period
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
-    from runstate_cluster.bootstrap.force_new_cluster import ReplicaSummary
-    from runstate_cluster.config.node_config import NodeConfig
+lazy from runstate_api.cli.node.restore_guard import reason_to_skip, require_no_cluster
+lazy from runstate_cluster.bootstrap.force_new_cluster import ReplicaSummary
+lazy from runstate_cluster.bootstrap.restore import BackupError, restore_cluster
+lazy from runstate_cluster.config.node_config import NodeConfig
+lazy from runstate_cluster.runtime.failpoints import Failpoints
 
 WAIT_SECONDS = 30
 WAIT_SECONDS_MAX = 86_400
@@ -62,8 +62,6 @@ def _run(arguments: argparse.Namespace) -> int:
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
     if arguments.if_empty:
-        from runstate_api.cli.node.restore_guard import reason_to_skip
-
         wait_seconds = WAIT_SECONDS if arguments.wait is None else arguments.wait
         if reason := reason_to_skip(arguments.file, config, wait_seconds, arguments.quiet_period):
             print(f"Nothing to restore: {reason}.")
@@ -88,10 +86,6 @@ def restore(file: str, config: NodeConfig, quiet_seconds: float) -> ReplicaSumma
 
     Unless `quiet_seconds` is 0, first look for a running cluster for that long.
     """
-    from runstate_api.cli.node.restore_guard import require_no_cluster
-    from runstate_cluster.bootstrap.restore import BackupError, restore_cluster
-    from runstate_cluster.runtime.failpoints import Failpoints
-
     points, archive = Failpoints(config.failpoints), config.journal_archive
     with open_backup(file) as source:
         if quiet_seconds:

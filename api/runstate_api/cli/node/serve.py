@@ -15,19 +15,19 @@ import logging
 import os
 import signal
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import uvloop
 
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_REMOVED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.startup import import_aiohttp_without_cas
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.node import admit, probe
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
 from runstate_api.cli.node.parent_watch import die_with
 from runstate_cluster.config.node_config import OPTIONS, NodeConfig
 from runstate_cluster.transport.address_policy import TransportError
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 RELOADED = ("log_level", "log_format", "peers")
 
@@ -110,8 +110,6 @@ def _run(arguments: argparse.Namespace) -> int:
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
     import_aiohttp_without_cas()
-    import uvloop
-
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
 
         def reload_with(move: SetPeerAddresses | None) -> None:

@@ -10,16 +10,14 @@ import json
 import re
 import sys
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, notify, show
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.common.task_status import QUESTION_HINT
 from runstate_api.cli.core.durations import age
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
+lazy from runstate_statemachine.core.declarations import EVENT_TYPES
 
 # Payload fields that can name an event's subject, in order of preference.
 _NAMES = ("label", "taskKey", "name", "key", "workKey")
@@ -109,8 +107,6 @@ def event_filter(arguments: argparse.Namespace, space: SpaceReader) -> Row:
 
 
 def _warn_if_unknown(type_: str) -> None:
-    from runstate_statemachine.core.declarations import EVENT_TYPES
-
     import_module("runstate_statemachine.registry")  # registers all event types
 
     families = {f"{known.partition('.')[0]}.*" for known in EVENT_TYPES}

@@ -8,7 +8,6 @@ import json
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.settings import add_connection_options
@@ -24,13 +23,11 @@ from runstate_api.cli.common.task_status import count_text, has_started, is_paus
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.observe.events import is_incomplete
 from runstate_api.cli.observe.queues import blocked_by
 from runstate_api.cli.observe.runs import format_tags
 from runstate_statemachine.schema.plurals import pluralize
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 # Maps the API's waiter kinds to the resource that the waiter needs.
 WAITER_RESOURCES = {"permit": "the pool", "allowance": "the quota", "claim": "the key", "budget": "the budget"}

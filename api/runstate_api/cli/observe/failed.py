@@ -1,15 +1,12 @@
 """`runstate failed`: list the failed jobs that have not been retried."""
 
 import argparse
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import add_list_options, first_line, show
 from runstate_api.cli.common.task_lookup import add_failure_options, failure_filter, list_failures
 from runstate_api.cli.core.durations import age
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 HEADINGS = ("ID", "QUEUE", "RUN", "LABEL", "ATTEMPTS", "FAILED", "RETRYABLE", "ERROR")
 

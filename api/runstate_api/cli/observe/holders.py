@@ -4,15 +4,12 @@ import argparse
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, kind_name, show
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.durations import age, relative
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 TYPES = ("claim", "once", "permit", "job", "message", "hold")
 

@@ -4,7 +4,6 @@ import argparse
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, notify, show
@@ -12,9 +11,7 @@ from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.common.task_lookup import UNFINISHED, find_task
 from runstate_api.cli.common.task_status import QUESTION_HINT, is_paused, state_text, status_details, topics_text
 from runstate_api.cli.core.durations import age, relative
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 STATES = ("UNFINISHED", *UNFINISHED, "PAUSED", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED", "ALL")
 WAITING_HEADINGS = ("ID", "QUEUE", "LABEL", "TOPIC", "WAITED", "DEADLINE")

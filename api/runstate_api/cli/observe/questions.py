@@ -4,7 +4,6 @@ import argparse
 import json
 from collections.abc import Iterator
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, notify, show
@@ -14,10 +13,8 @@ from runstate_api.cli.common.task_status import QUESTION_HINT
 from runstate_api.cli.core.durations import age, relative
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize
+from runstate_api.cli.core.types import Commands
 from runstate_api.core.unsafe_text import escape_json
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 HEADINGS = ("ID", "LABEL", "WAITED", "DEADLINE", "QUESTION")
 PREVIEW_CHARACTERS = 200

@@ -3,16 +3,13 @@
 import argparse
 import json
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, find_queue, show
 from runstate_api.cli.common.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.core.durations import age, format_duration, with_relative_times
 from runstate_api.cli.core.table import table, terminal_width
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "TYPICAL", "FAILED", "DEAD", "BLOCKED BY")
 TRUNCATED = ("QUEUE", "BLOCKED BY")

@@ -4,16 +4,13 @@ import argparse
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, run_tag, show
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.durations import age, relative, time_or_age
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 STATES = ("ACTIVE", "COMPLETED", "CANCELLED", "EXPIRED", "ALL")
 HEADINGS = ("ID", "NAME", "KEY", "STATE", "AGE", "DEADLINE", "PARENT", "TAGS")

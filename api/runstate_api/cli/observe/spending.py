@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from decimal import Decimal
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.limits import find_budget
@@ -13,9 +12,7 @@ from runstate_api.cli.common.listing import Row, add_list_options, add_run_optio
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.common.spending_report import COUNTS, add, price_lists, read_report
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
+from runstate_api.cli.core.types import Commands
 
 LABELS = {
     "PURGED_RUNS": "(purged runs)",

@@ -10,17 +10,14 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import ApiResponseError, ClusterUnavailableError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row
 from runstate_api.cli.core.table import sanitize, terminal_width, truncate
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.observe.events import add_event_options, details, event_filter, format_type, latest, subject
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 WAIT_SECONDS = 3  # long-poll duration; together with the wait for a leader, it must stay below the request timeout
 PAUSE_SECONDS = 0.5  # delay before retrying when no node is available

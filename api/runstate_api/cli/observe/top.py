@@ -13,7 +13,6 @@ from contextlib import suppress
 from datetime import datetime
 from itertools import filterfalse
 from textwrap import wrap
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -33,11 +32,9 @@ from runstate_api.cli.core.durations import age, duration, format_duration, rela
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.screen import Line, Screen
 from runstate_api.cli.core.table import sanitize, table
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.observe.queues import HEADINGS, queue_cells
 from runstate_statemachine.schema.plurals import pluralize
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 QUEUES_MAX = 100
 INDENT = " " * 6  # aligns an alert's continuation lines after its age

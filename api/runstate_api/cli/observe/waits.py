@@ -4,15 +4,12 @@ import argparse
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, show
 from runstate_api.cli.core.durations import age, relative
+from runstate_api.cli.core.types import Commands
 from runstate_api.cli.observe.queues import blocked_by
-
-if TYPE_CHECKING:
-    from runstate_api.cli.core.types import Commands
 
 # Maps each `--type` to its field in the `/ops/waits` response.
 TYPES = {
