@@ -1,4 +1,4 @@
-"""Finding and retrying failed jobs, and the console at feature level 1. Each test has its own in-memory server."""
+"""Finding and retrying failed jobs. Each test has its own in-memory server."""
 
 from collections.abc import Iterator
 
@@ -17,8 +17,8 @@ ERROR = "KeyError: 'price'"
 
 
 @pytest.fixture
-def server(request: pytest.FixtureRequest) -> Iterator[Server]:
-    with runstate.testing.server(feature_level=getattr(request, "param", None)) as started:
+def server() -> Iterator[Server]:
+    with runstate.testing.server() as started:
         yield started
 
 
@@ -116,29 +116,6 @@ def test_a_run_that_only_used_once_shows_its_keys(console: Screen, server: Serve
     expect(console.main.locator(f"[data-key={swarm.runs['nightly']}]")).to_contain_text("1 once key")
     console.open("runs", swarm.runs["nightly"])
     expect(console.page.get_by_role("tabpanel")).to_contain_text("All callers receive the stored result.")
-
-
-@pytest.mark.parametrize("server", [1], indirect=True)
-def test_feature_level_1_has_the_pages_without_the_new_controls(console: Screen, server: Server, swarm: Swarm) -> None:
-    failed = swarm.fail(PAGE.format(17), "crawl", "nightly", ERROR)
-    swarm.do("POST", "/permits", {"name": "tabs", "units": 2})
-    budget = swarm.do("POST", "/budgets", {"name": "llm", "currency": "USD", "scale": 2, "limitMinor": "5000"})["id"]
-    reserve = {"scopeId": swarm.runs["nightly"], "holder": "w", "amountMinor": "20"}
-    swarm.do("POST", f"/budgets/{budget}/reserve", reserve)
-    console.sign_in(server.api_key)
-    for path, text in (
-        ([""], f"{work_key('crawl', [PAGE.format(17)])[:14]}…"),
-        (["tasks", failed], ERROR),
-        (["runs", swarm.runs["nightly"]], ERROR),
-        (["queues", swarm.queues["crawl"]], ERROR),
-        (["queues"], "1 failed job."),
-        (["events"], "budget.reserved llm w, 0.20 USD"),
-        (["capacity"], "49.80 USD available"),
-    ):
-        console.open(*path)
-        expect(console.main).to_contain_text(text)
-        labels = console.main.locator("button.btn").all_text_contents()
-        assert [label for label in labels if label != "Cancel run…"] == ["Change limit…"] * (path == ["capacity"])
 
 
 def test_retry_all_leaves_sub_agents_out_unless_they_are_chosen(console, server, swarm):

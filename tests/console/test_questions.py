@@ -291,15 +291,3 @@ def test_one_of_several_waits_is_chosen(console, job):
         console.dialog_button("Send answer").click()
         console.expect_toast(f"Answered step {label[5]}")
     assert [(message["step"], message["topic"]) for message in job.messages()] == [(3, "chat"), (2, "approval")]
-
-
-def test_below_level_7_an_answer_is_a_plain_message(browser):
-    with runstate.testing.server(feature_level=6) as server, screen(browser, server.url) as console:
-        job = DurableJob(empty_swarm(server, run="service", queue="reports").do).start()
-        job.append("wait", name="approval")
-        console.sign_in(server.api_key)
-        console.button("Answer…").click()
-        console.dialog.get_by_label("Data").fill("true")
-        console.dialog_button("Send message").click()
-        console.expect_toast("Message sent")
-        assert answers(job) == [(None, True)]

@@ -2,7 +2,6 @@
 
 import json
 
-import pytest
 from playwright.sync_api import expect
 
 import runstate.testing
@@ -85,9 +84,8 @@ def test_a_stream_that_lacks_text_says_so(console, job):
     expect(console.main).to_contain_text("Some text is missing from this stream.")
 
 
-@pytest.mark.parametrize("feature_level", [6, 7])
-def test_a_job_without_a_stream_shows_nothing(browser, feature_level):
-    with runstate.testing.server(feature_level=feature_level) as server, screen(browser, server.url) as console:
+def test_a_job_without_a_stream_shows_nothing(browser):
+    with runstate.testing.server() as server, screen(browser, server.url) as console:
         job = DurableJob(empty_swarm(server, run="service", queue="reports").do).start()
         requested = []
         console.page.on("request", lambda request: requested.append(request.url))
@@ -98,4 +96,4 @@ def test_a_job_without_a_stream_shows_nothing(browser, feature_level):
         console.page.reload()
         expect(console.heading).to_contain_text("succeeded")
         expect(heading(console)).to_have_count(0)
-        assert any(url.endswith("/streams/read") for url in requested) == (feature_level == 7)
+        assert any(url.endswith("/streams/read") for url in requested)

@@ -19,14 +19,14 @@ def test_command_prints_its_help(command: str, capsys: pytest.CaptureFixture[str
     with pytest.raises(SystemExit) as ended:
         main([command, "--help"])
     assert ended.value.code == 0
-    assert f"usage: runstate {command.replace('tasks', 'jobs')}" in capsys.readouterr().out
+    assert f"usage: runstate {command}" in capsys.readouterr().out
 
 
 def test_help_lists_each_command_once_under_a_heading() -> None:
     text = parser().format_help()
     listed = re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)
     declared = parser()._actions[-1].choices
-    assert sorted([*listed, "transfer", "tasks"]) == sorted(declared) == sorted([*MODULES, "completion"])
+    assert sorted([*listed, "transfer"]) == sorted(declared) == sorted([*MODULES, "completion"])
     assert "\n\nGet started:\n  up  " in text
 
 
@@ -66,7 +66,7 @@ def test_module_runs_without_importing_from_the_working_directory(tmp_path: Path
 
 
 def test_parsing_and_finding_a_cluster_load_neither_servers_nor_engine_nor_sdk(tmp_path: Path) -> None:
-    heavy = "aiohttp", "uvloop", "lmdb", "pysyncobj", "msgpack", "runstate"
+    heavy = "aiohttp", "uvloop", "lmdb", "pysyncobj", "msgpack", "runstate", "yaml", "json5", "dotenv"
     words = ["top", "--every", "5", "--endpoints", "http://n1:7070", "--data", str(tmp_path)]
     code = (
         "import sys, runstate_api.cli.client.settings, runstate_api.cli as cli\n"

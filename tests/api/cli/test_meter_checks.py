@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 from contextlib import nullcontext
 
@@ -20,6 +21,13 @@ CODEX_ROUTED = "codex -c 'model_providers.gw.base_url={OPENAI_BASE_URL}'"
 OPENCODE = {"../opencode.jsonc": '{"provider": {"openai": {/* ours */ "options": {"baseURL": "URL",}}}} // end'}
 ROUTED = """OPENCODE_CONFIG_CONTENT='{"provider":{"openai":{"options":{"baseURL":"{env:OPENAI_BASE_URL}"}}}}'"""
 LEAK, BYPASS = "names another server", "would bypass"
+YAML_FORMS = (
+    f'"openai-api-base": {URL}',
+    f"openai-api-base : {URL}",
+    f"openai-api-base:\n  {URL}",
+    f"openai-api-base: >-\n  {URL}",
+    f"  model: gpt-5\n  openai-api-base: {URL}",
+)
 
 
 def gemini(kind):
@@ -60,7 +68,10 @@ CASES = [
     ({"~/.claude/settings.json": CLAUDE}, f"-- -- claude {OVERRIDE}", LEAK),
     ({"~/.claude/settings.json": CLAUDE}, f"-- ANTHROPIC_BASE_URL=URL -- claude {OVERRIDE}", None),
     ({"~/.claude/settings.json": CLAUDE}, "-- -- python crew.py claude", None),
-    ({"~/.claude/settings.json": "{"}, "-- -- claude", None),
+    ({"~/.claude/settings.json": "{"}, "-- -- claude", "settings.json: it is not valid JSON"),
+    ({"~/.claude/settings.json": "\n"}, "-- -- claude", None),
+    ({"mine.conf": CLAUDE}, "-- -- claude --settings mine.conf", BYPASS),
+    ({}, "-- -- claude -p '{not JSON'", None),
     ({}, "CLAUDE_CODE_USE_BEDROCK=1 -- -- claude", BYPASS),
     ({}, "CLAUDE_CODE_USE_BEDROCK=0 CLAUDE_CODE_USE_POWERSHELL_TOOL=1 -- -- claude", None),
     ({}, "CLAUDE_CODE_USE_BEDROCK=1 -- ANTHROPIC_BEDROCK_BASE_URL=URL -- claude", None),
@@ -95,6 +106,19 @@ CASES = [
     ({".aider.conf.yml": "set-env:\n# ours\n- A=b\n- OPENAI_API_BASE=URL"}, "-- -- aider", LEAK),
     ({".aider.conf.yml": "set-env: [A=b, 'OPENAI_API_BASE=URL']"}, "-- -- aider", LEAK),
     ({".aider.conf.yml": "set-env:\n  # - OPENAI_API_BASE=URL\nalias:\n  - OPENAI_API_BASE=URL"}, "-- -- aider", None),
+    *(({".aider.conf.yml": text}, "-- -- aider", LEAK) for text in YAML_FORMS),
+    ({".aider.conf.yml": "set-env: OPENAI_API_BASE=URL"}, "-- -- aider", LEAK),
+    ({".aider.conf.yml": "# openai-api-base: 'URL'"}, "-- -- aider", None),
+    ({".aider.conf.yml": f"openai-api-base:{URL}"}, "-- -- aider", "not a YAML mapping"),
+    ({".aider.conf.yml": f"a: b\n\topenai-api-base: {URL}"}, "-- -- aider", "conf.yml: it is not valid YAML"),
+    ({"aiderrc": "openai-api-base: 'URL'"}, "-- -- aider -c aiderrc", LEAK),
+    ({"~/.codex/config.toml": f"openai_base_url = {URL}"}, f"-- -- {CODEX}", "config.toml: it is not valid TOML"),
+    ({}, f"{ROUTED.replace('}}', '}')} -- -- opencode", "OPENCODE_CONFIG_CONTENT: it is not valid JSON"),
+    ({"opencode.json.bak": '{"baseURL": "{env:OPENAI_BASE_URL}"}'}, "-- -- opencode", None),
+    ({".env": f'OPENAI_BASE_URL="{URL}'}, "-- -- node", "line with OPENAI_BASE_URL is malformed"),
+    ({".env": 'A="b\nOPENAI_BASE_URL=URL\nC="d"'}, "-- -- node", "line with OPENAI_BASE_URL is malformed"),
+    ({".env": "source ~/.secrets\nA='b'c"}, "-- -- node", None),
+    ({".env": "source ~/.secrets\nOPENAI_BASE_URL=URL"}, "-- -- node", LEAK),
     ({"OURS.YML": "openai-api-base: 'URL'"}, "-- -- aider -c OURS.YML", LEAK),
     ({".aider.conf.yml": "openai-api-base: 'URL'"}, "-- -- aider", LEAK),
     ({".env": "OPENAI_BASE_URL=URL"}, "-- OPENAI_BASE_URL=URL -- python -m aider", BYPASS),
@@ -137,6 +161,15 @@ def test_command_is_refused_only_with_a_cause(project, files, line, refusal):
         assert "s3cret" not in str(raised.value)
 
 
+def test_file_that_is_not_utf_8_is_refused_until_every_server_is_chosen(project, capsys):
+    (project / ".env").write_text(f"OPENAI_BASE_URL={URL}", encoding="utf-16")
+    with pytest.raises(CommandError, match=r"\.env: it is not UTF-8 text\. Save it as UTF-8") as raised:
+        check("-- OPENAI_BASE_URL=URL -- node")
+    suggested = " ".join(re.findall(r"--base-url ([^ `]+)", str(raised.value)))
+    check(f"-- OPENAI_BASE_URL=URL {suggested} -- node")
+    assert f"warning: failed to read {project / '.env'}" in capsys.readouterr().err
+
+
 def test_env_file_that_is_a_pipe_does_not_block_the_check(project):
     os.mkfifo(project / ".env")
     with pytest.raises(CommandError, match="For Azure"):
@@ -167,7 +200,8 @@ def test_opencode_2_must_be_configured_and_standalone(project, version, config, 
         check(f"{config} -- OPENAI_BASE_URL=URL -- {command}")
 
 
-def test_env_file_of_a_mode_only_warns_if_the_command_may_not_read_it(project, capsys):
-    (project / ".env.production").write_text(f"OPENAI_BASE_URL={URL}")
+@pytest.mark.parametrize(("encoding", "warning"), [("utf-8", LEAK), ("utf-16", "is not UTF-8 text")])
+def test_env_file_of_a_mode_only_warns_if_the_command_may_not_read_it(project, capsys, encoding, warning):
+    (project / ".env.production").write_text(f"OPENAI_BASE_URL={URL}", encoding=encoding)
     check("-- -- npm start")
-    assert LEAK in capsys.readouterr().err
+    assert warning in capsys.readouterr().err

@@ -9,6 +9,7 @@ from runstate_api.cli.client import tls
 from runstate_api.cli.client.env_file import read_environment_file
 from runstate_api.cli.client.settings import read_key_file
 from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.export.export_file import read_lines
 from runstate_api.http.tls import HttpsCertificate
 from runstate_cluster.config.node_config import load
 from runstate_cluster.config.options import ConfigError
@@ -28,25 +29,24 @@ def test_byte_order_marks_and_crlf_are_ignored(tmp_path):
     assert read_key_file(file) == KEYS[0]
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-32", "cp1252"])
 @pytest.mark.parametrize(
-    ("encoding", "cause"),
-    [*((wide, "UTF-16 or UTF-32") for wide in ("utf-16", "utf-16-le", "utf-16-be", "utf-32")), ("cp1252", "line 3")],
+    "read",
+    [
+        pytest.param(lambda file: load(file, {}, {}), id="configuration"),
+        pytest.param(lambda file: read_keys(file, "operator_key_file"), id="keys of a node"),
+        pytest.param(lambda file: list(read_lines(file)), id="export"),
+        read_key_file,
+        read_environment_file,
+    ],
 )
-def test_other_encodings_are_rejected_with_the_remedy(tmp_path, encoding, cause):
+def test_other_encodings_are_rejected_with_the_file_the_cause_and_the_remedy(tmp_path, read, encoding):
     file = tmp_path / "file"
     file.write_text(TOML, encoding=encoding)
-    readers = [lambda: load(file, {}, {}), lambda: read_keys(file, "operator_key_file"), lambda: read_key_file(file)]
-    if encoding != "utf-16":
-        readers.append(lambda: read_environment_file(file))
-    for read in readers:
-        with pytest.raises((ConfigError, KeyFileError, CommandError), match=f"{cause}.*; save it as UTF-8"):
-            read()
-
-
-def test_a_toml_error_names_an_invisible_character(tmp_path):
-    (tmp_path / "file").write_text(TOML.replace("listen =", "listen\xa0="), encoding="utf-8", newline="\r\n")
-    with pytest.raises(ConfigError, match=r"line 2 contains the invisible character U\+00A0"):
-        load(tmp_path / "file", {}, {})
+    with pytest.raises(
+        (ConfigError, KeyFileError, CommandError), match=f"{file}.* is not UTF-8 text. Save it as UTF-8"
+    ):
+        read(file)
 
 
 def test_pem_files_may_have_a_byte_order_mark_but_not_be_utf_16(tmp_path):
@@ -61,7 +61,7 @@ def test_pem_files_may_have_a_byte_order_mark_but_not_be_utf_16(tmp_path):
     ):
         text = file.read_text(encoding="utf-8-sig")
         file.write_text(text, encoding="utf-16")
-        with pytest.raises((CertificateError, AuthorityError, CommandError), match=f"{file} is encoded as UTF-16"):
+        with pytest.raises((CertificateError, AuthorityError, CommandError), match=f"{file} is not UTF-8 text"):
             read()
         file.write_text(text, encoding="utf-8-sig", newline="\r\n")
         assert read()

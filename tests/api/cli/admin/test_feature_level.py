@@ -44,21 +44,23 @@ def test_cluster_status_is_an_alias_of_status(shared_cluster: Cluster, tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("builds", "said"),
+    ("current", "builds", "said"),
     [
-        ([(1, "0.1"), (1, "0.1"), (1, "0.1")], ""),
-        ([(1, "0.1"), (1, "0.1"), (None, None)], ""),
-        ([(1, "0.1"), (2, "0.2"), (None, None)], "the nodes run different releases"),
-        ([(1, "0.1"), (1, "0.1.1"), (1, "0.1")], "the nodes run different releases"),
-        ([(2, "0.2"), (2, "0.2"), (None, None)], ""),
-        ([(2, "0.2"), (2, "0.2"), (2, "0.2")], "all nodes support feature level 2, but the cluster uses 1; run `"),
+        (9, [(9, "0.7"), (9, "0.7"), (9, "0.7")], ""),
+        (9, [(9, "0.7"), (9, "0.7"), (None, None)], ""),
+        (8, [(8, "0.6"), (9, "0.7"), (None, None)], "the nodes run different releases"),
+        (9, [(9, "0.7"), (9, "0.7.1"), (9, "0.7")], "the nodes run different releases"),
+        (8, [(9, "0.7"), (9, "0.7"), (None, None)], "`max_feature_level` (n3: not connected)"),
+        (8, [(9, "0.7"), (8, "0.7"), (9, "0.7")], "`max_feature_level` (n2: release 0.7, supports levels up to 8)"),
+        (8, [(9, "0.7"), (9, "0.7"), (9, "0.7")], "all nodes support feature level 9, but the cluster uses 8; if the"),
+        (7, [(8, "0.6"), (8, "0.6"), (8, "0.6")], "run `runstate cluster feature-level 8`"),
     ],
 )
-def test_reports_an_unfinished_upgrade(builds: list[tuple[int | None, str | None]], said: str) -> None:
+def test_reports_an_unfinished_upgrade(current: int, builds: list[tuple[int | None, str | None]], said: str) -> None:
     members = [
         {"id": f"n{place}", "featureLevel": level, "release": release}
         for place, (level, release) in enumerate(builds, start=1)
     ]
-    told = describe_upgrade({"featureLevel": 1, "members": members})
-    assert told.startswith(said)
+    told = describe_upgrade({"featureLevel": current, "members": members})
+    assert said in told
     assert bool(told) == bool(said)

@@ -110,7 +110,7 @@ def test_hints_at_the_operator_key_when_it_is_missing(shared_cluster: Cluster, t
 
 def told(monkeypatch: pytest.MonkeyPatch, probes: list[Probe], view: Callable[[str], dict[str, Any]]) -> None:
     """Stub the nodes' responses. `view` returns the status fields that are specific to the node at an address."""
-    same = {"members": [], "refusesNewWork": None, "backupMinutes": None, "featureLevel": 1}
+    same = {"members": [], "refusesNewWork": None, "backupMinutes": None, "featureLevel": 9}
     same |= {"node": "n1", "leader": "n1"}
     by_endpoint = {probe.endpoint: probe for probe in probes}
     monkeypatch.setattr("runstate_api.cli.admin.status.probe", lambda endpoint, proxy: by_endpoint[endpoint])

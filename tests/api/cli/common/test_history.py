@@ -99,7 +99,7 @@ def test_a_wait_on_several_topics_names_them_all_until_one_has_a_message(space, 
 def test_a_delay_of_a_year_is_a_wait_only_if_one_is_open(space, job, has_wait):
     job.append("wait" if has_wait else "step", name="approval")
     job.settle("postpone", delayMs=365 * 86_400_000 - 40)
-    out = space.run("tasks").out + space.run("explain", job.id).out
+    out = space.run("jobs").out + space.run("explain", job.id).out
     for text in ("waiting for a message on 'approval'", "paused and waits for a message", "paused until a message"):
         assert (text in out) == has_wait
     assert (re.search(r" 36\dd", out) is None) == has_wait
@@ -112,7 +112,7 @@ def test_a_wait_inside_a_step_that_has_ended_is_abandoned(space, job):
     job.append("outcome", ends=outer, failed=True)
     job.settle("postpone", delayMs=3_600_000)
     assert steps(space, job)[3].startswith("3 wait approval abandoned")
-    assert "a message" not in space.run("tasks").out + space.run("explain", job.id).out
+    assert "a message" not in space.run("jobs").out + space.run("explain", job.id).out
 
 
 def test_explain_leads_from_a_parent_to_its_children_and_back(space, job):

@@ -19,7 +19,7 @@ def test_a_name_means_the_active_run_before_one_that_has_ended(space: Space) -> 
 def test_ambiguous_name_error_lists_the_ids(space: Space) -> None:
     root = space.scope("root")
     ids = [space.do("POST", "/scopes", {"parentId": root, "name": "part"})["id"] for _ in range(2)]
-    refused = space.run("tasks", "--run", "part")
+    refused = space.run("jobs", "--run", "part")
     assert refused.status == 70
     assert refused.err == f"runstate: 2 active runs are named 'part'; pass one of their IDs: {', '.join(ids)}\n"
 
@@ -57,29 +57,29 @@ def test_a_name_of_many_children_is_rejected_unless_their_root_has_it(
 
 def test_the_tasks_of_a_request_are_found_from_its_root(space: Space) -> None:
     task = space.submit(space.child(space.child(space.scope("root"), "req-1")), space.queue())
-    assert task not in space.run("tasks", "--run", "root").out
-    assert task in space.run("tasks", "--run", "root", "--descendants").out
+    assert task not in space.run("jobs", "--run", "root").out
+    assert task in space.run("jobs", "--run", "root", "--descendants").out
     assert f"Its next job, {task}" in space.run("explain", "root").out
 
 
 def test_unknown_name_error_suggests_alternatives(space: Space) -> None:
-    assert space.run("tasks", "--run", "x").err == (
+    assert space.run("jobs", "--run", "x").err == (
         "runstate: run 'x' not found; list the runs with `runstate runs --state all --newest`\n"
     )
-    assert space.run("tasks", "--queue", "x").err == "runstate: queue 'x' not found; this space has no queues\n"
+    assert space.run("jobs", "--queue", "x").err == "runstate: queue 'x' not found; this space has no queues\n"
     space.queue("review")
-    assert space.run("tasks", "--queue", "x").err == "runstate: queue 'x' not found; queues include: review\n"
+    assert space.run("jobs", "--queue", "x").err == "runstate: queue 'x' not found; queues include: review\n"
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "many"])
 def test_limit_must_be_a_positive_integer(space: Space, limit: str) -> None:
     with pytest.raises(SystemExit) as ended:
-        space.run("tasks", f"--limit={limit}")
+        space.run("jobs", f"--limit={limit}")
     assert ended.value.code == 64
 
 
 @pytest.mark.parametrize("form", [(), ("--json",)])
-@pytest.mark.parametrize("command", ["runs", "queues", "tasks", "failed", "holders", "waits", "events"])
+@pytest.mark.parametrize("command", ["runs", "queues", "jobs", "failed", "holders", "waits", "events"])
 def test_only_a_truncated_list_says_so(space: Space, command: str, form: tuple[str, ...]) -> None:
     for name in ("a", "b"):
         run, queue = space.scope(name), space.queue(name)

@@ -60,7 +60,7 @@ def test_wakes_a_paused_task_whose_deliveries_use_no_attempt(space):
     assert "is running; if this attempt ends with a delay" in space.run("wake", task).out
     postpone(work)
     postpone(space.admit(run, queue, "bob"))
-    assert "partition 'acme'; wakes in 2h" in space.run("tasks").out
+    assert "partition 'acme'; wakes in 2h" in space.run("jobs").out
     explained = space.run("explain", task).out
     assert "is paused and becomes ready in 2h" in explained
     assert "It is in partition 'acme', which runs at most 1 at a time" in explained

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-import runstate.testing
 from runstate_api.cli.client.space_writer import SpaceWriter
 from tests.api.support.durable_job import DurableJob
 
@@ -87,11 +86,9 @@ def test_a_tag_selects_one_customers_failures_within_the_other_filters(space):
 
 
 @pytest.mark.parametrize("command", [("failed",), ("retry", "--all")])
-def test_rejects_a_second_tag_and_a_tag_below_level_4(space, command):
+def test_rejects_a_second_tag(space, command):
     twice = space.run(*command, "--tag", "customer=acme", "--tag", "plan=free")
     assert (twice.status, "pass --tag once" in twice.err) == (64, True)
-    with runstate.testing.server(feature_level=3) as space.server:
-        assert "--tag requires feature level 4" in space.run(*command, "--tag", "customer=acme").err
 
 
 def test_all_neither_counts_nor_skips_a_task_that_a_worker_reopens_between_pages(space, monkeypatch):

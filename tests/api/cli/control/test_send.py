@@ -5,7 +5,6 @@ import json
 
 import pytest
 
-import runstate.testing
 from tests.api.support.durable_job import DurableJob
 
 
@@ -62,9 +61,3 @@ def test_a_failed_task_keeps_the_message_and_a_succeeded_one_rejects_it(space, j
     result = space.run("send", job.id, "approval", "2")
     assert (result.status, result.out) == (70, "")
     assert "CONFLICT" in result.err
-
-
-@pytest.mark.parametrize("command", [("send", "tsk_1", "approval", "1"), ("retry", "tsk_1", "--from-step", "1")])
-def test_level_3_names_the_command_that_raises_it(space, command):
-    with runstate.testing.server(feature_level=3) as space.server:
-        assert "then run `runstate cluster feature-level 4`" in space.run(*command).err

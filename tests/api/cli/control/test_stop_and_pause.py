@@ -6,9 +6,7 @@ import json
 
 import pytest
 
-import runstate.testing
 from runstate_api.cli import main
-from tests.api.support.cli_space import Space
 from tests.api.support.server import served
 
 
@@ -54,26 +52,6 @@ def test_a_paused_queue_is_shown_and_delivers_after_resume(space):
 def test_an_unknown_queue_lists_the_others_without_their_escapes(space):
     space.do("POST", "/mailboxes", {"name": "a\u202eb"})
     assert space.run("pause", "crawl").err == "runstate: queue 'crawl' not found; queues include: a�b\n"
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        ("retry", "--all"),
-        ("pause", "q"),
-        ("limits", "set", "p", "--max", "2"),
-        ("limits", "delete", "p", "-y"),
-    ],
-)
-def test_level_1_names_the_command_that_raises_it(command, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    with runstate.testing.server(feature_level=1) as server:
-        space = Space(server, capsys)
-        space.queue()
-        space.do("PUT", "/permits/by-name/p", {"units": 1})
-        result = space.run(*command)
-    assert (result.status, result.out) == (70, "")
-    assert "but the cluster uses level 1. Upgrade all nodes, then run `runstate cluster feature-level 2`" in result.err
 
 
 @served

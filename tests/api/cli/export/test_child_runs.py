@@ -93,5 +93,5 @@ async def test_each_lead_finds_its_own_jobs(api, move, language):
         return (await asyncio.to_thread(subprocess.check_output, line, **options)).splitlines()
 
     assert await run("wait") == ["child 1", "child 1"]
-    await move(api, format_=8)
+    await move(api)
     assert list(map(json.loads, await run("approve"))) == [[[1, "a", "a"], [1, "b", "b"]]]

@@ -138,5 +138,5 @@ async def test_a_replay_has_the_results_of_its_child_jobs(api, move, language, p
         return (await asyncio.to_thread(subprocess.check_output, line, **options)).splitlines()
 
     assert await run("wait") == [f"child {n}" for n in children]
-    await move(api, format_=8)
+    await move(api)
     assert list(map(json.loads, await run("approve"))) == [result]

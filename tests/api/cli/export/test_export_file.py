@@ -61,7 +61,6 @@ def test_an_export_without_a_count_must_have_the_settings_of_its_queues(tmp_path
         pytest.param(f"{WHOLE}\n".replace("\n", "\r\n").encode(), id="CRLF"),
         pytest.param(WHOLE.rstrip().encode(), id="no final newline"),
         pytest.param(WHOLE.encode("utf-8-sig"), id="BOM"),
-        pytest.param(WHOLE.encode("utf-16"), id="UTF-16"),
     ],
 )
 def test_a_file_saved_by_another_tool_has_the_same_lines(tmp_path, content):

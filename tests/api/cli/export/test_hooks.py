@@ -28,7 +28,7 @@ async def test_export_waits_for_an_undo_after_which_the_moved_job_starts_over(ap
     hook_queue = await api.call("PUT", "/mailboxes/by-name/q.on_failure", {})
     api.replica.advance(1)
     await end(api, await admit(api, {"scopeId": run["id"], "mailboxId": hook_queue["id"]}))
-    await move(api, format_=8)
+    await move(api)
     moved_queue = await api.call("PUT", "/mailboxes/by-name/q", {})
     assert moved_queue["onFailure"] == queue["onFailure"]
     failed = (await tasks(api))["trip"]
@@ -40,7 +40,7 @@ async def test_export_waits_for_an_undo_after_which_the_moved_job_starts_over(ap
 @served
 async def test_kept_history_keeps_its_input(api, move):
     await end(api, await start_step(api, await locate(api), keepMs=HOUR_MS))
-    await move(api, format_=8)
+    await move(api)
     api.key = await api.make_key("read", "content")
     history = await api.call("GET", f"/tasks/{(await tasks(api))['trip']['id']}/steps?bodies=true")
     assert history["input"] == {"to": "Lisbon"}

@@ -71,7 +71,7 @@ async def test_lifted_limits_are_reported_until_a_resumed_import_restores_them(a
 
 
 @served
-async def test_a_finished_message_is_not_delivered_again_and_an_earlier_importer_rejects_it(api, tmp_path):
+async def test_a_finished_message_is_not_delivered_again(api, tmp_path):
     async def delivered():
         run, queue = await api.run(), (await api.call("PUT", "/mailboxes/by-name/mail", {}))["id"]
         await api.call("POST", f"/mailboxes/{queue}/messages", {"scopeId": run, "payload": 1, "workKey": "invoice-17"})
@@ -80,11 +80,8 @@ async def test_a_finished_message_is_not_delivered_again_and_an_earlier_importer
             await api.call("POST", f"/messages/{taken['message']['id']}/complete", {"token": taken["token"]})
         return bool(taken.body)
 
-    assert exported(api, api.space)[0]["format"] == 1
     assert await delivered()
-    lines = exported(api, api.space)
-    assert lines[0]["format"] == 2
-    await move(api, tmp_path, lines)
+    await move(api, tmp_path, exported(api, api.space))
     assert not await delivered()
 
 

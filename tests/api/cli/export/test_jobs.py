@@ -37,11 +37,11 @@ def move(tmp_path, monkeypatch):
                 raise Interrupted
         return response
 
-    async def moved(api, after_ms=0, format_=3):
+    async def moved(api, after_ms=0):
         backup, file, old = tmp_path / "backup", tmp_path / "export", api.space
         backup.write_bytes(b"".join(back_up_machine(api.replica.machine, "n1")))
         export(old, str(file), str(backup), None)
-        assert json.decode(file.read_bytes().splitlines()[0])["format"] == format_
+        assert json.decode(file.read_bytes().splitlines()[0])["format"] == 8
         api.replica.advance(after_ms)
         while api.space == old:
             with suppress(Interrupted):
@@ -89,7 +89,7 @@ async def test_jobs_and_schedules_keep_every_option(api, move):
     await post(api, "/tasks", where | sent, taskKey="waiting", input=2)
     scheduled = {name: value for name, value in sent.items() if name not in {*TRACE, "unstreamed"}}
     await post(api, "/schedules", where | scheduled, name="hourly", everySeconds=3600)
-    _, after = await move(api, format_=8)
+    _, after = await move(api)
     moved = {one.key: options.given(one) for one in after.messages("FAILED", "READY")}
     ttl_left_ms = pytest.approx(HOUR_MS, abs=60_000)  # it counts from the end of a task
     assert moved == {"failed": EVERY_OPTION | {"ttl_ms": ttl_left_ms}, "waiting": EVERY_OPTION | {"ttl_ms": HOUR_MS}}
@@ -196,7 +196,7 @@ async def test_an_unfinished_group_continues_and_its_failures_lead_to_their_retr
         await end(api, taken, "nack", retry=False)
         await post(api, f"/tasks/{taken['taskId']}/retry")
     await end(api, await admit(api, where))
-    await move(api, format_=4)
+    await move(api)
     where = await locate(api)
     for key, state in (("c", "SEALED"), ("b", "FINALIZED")):
         group, created = await gather(api, "abc")
@@ -247,7 +247,7 @@ async def test_a_retry_that_has_resent_some_members_continues(api, move):
     await end(api, capped, "nack", retry=False, error="cap", cause=cause)
     await post(api, f"/tasks/{unneeded['taskId']}/cancel", byGroup=True)
 
-    await move(api, after_ms=HOUR_MS // 2, format_=4)
+    await move(api, after_ms=HOUR_MS // 2)
 
     where = await locate(api)
     requests = where | {"mailboxId": (await api.call("PUT", "/mailboxes/by-name/requests", {}))["id"]}
@@ -281,7 +281,7 @@ async def test_members_that_a_caller_cancelled_for_an_undecided_group_can_be_reo
     for key, task in (await members(api, group)).items():
         if key != "d":
             await post(api, f"/tasks/{task['id']}/cancel", byGroup=key != "c")
-    await move(api, format_=4)
+    await move(api)
     group, _ = await gather(api, "abcd")
     found = await members(api, group)
     reopened = [await api.call("POST", f"/tasks/{found[key]['id']}/reopen", {"input": key}) for key in "abc"]
@@ -305,7 +305,7 @@ async def test_each_job_with_one_key_keeps_its_own_group(api, move, first_is_pur
     await run_group(second)
     api.replica.advance(HOUR_MS)
     await run_group("tsk_third")
-    await move(api, format_=4)
+    await move(api)
     assert (await tasks(api))["request"]["originId"] == second
     for owner in ["tsk_first", second, "tsk_third"][first_is_purged:]:
         group, created = await own_group(owner)
@@ -362,7 +362,7 @@ async def test_histories_keep_their_ids_numbers_and_messages(api, move):
             await end(api, taken, action, **fields)
     await post(api, f"/tasks/{taken['taskId']}/retry", fromStep=16)
     before = {key: await history(api, task["id"]) for key, task in (await tasks(api)).items()}
-    await move(api, format_=4)
+    await move(api)
 
     found, where = await tasks(api), await locate(api)
     assert {key: await history(api, task["id"]) for key, task in found.items()} == before
@@ -380,22 +380,20 @@ async def test_kept_content_moves_with_its_deadline(api, move):
     await end(api, taken)
     before = await history(api, taken["taskId"])
     assert before[1][0]["body"] == "b"
-    await move(api, format_=8)  # for the input
+    await move(api)
     assert await history(api, (await tasks(api))["kept"]["id"]) == before
 
 
-@pytest.mark.parametrize(
-    ("wait", "format_"), [({"name": "cancel"}, 4), ({"name": "approval, cancel", "topics": ["approval", "cancel"]}, 5)]
-)
+@pytest.mark.parametrize("wait", [{"name": "cancel"}, {"name": "approval, cancel", "topics": ["approval", "cancel"]}])
 @served
-async def test_a_waiting_job_is_woken_only_by_a_message_on_its_topics(api, move, wait, format_):
+async def test_a_waiting_job_is_woken_only_by_a_message_on_its_topics(api, move, wait):
     where = await locate(api)
     await post(api, "/tasks", where, taskKey="booking")
     taken = await admit(api, where)
     await end(api, taken, "steps", format=1, records=[{"number": 1, "kind": "wait", "body": "b"} | wait])
     await end(api, taken, "postpone", delayMs=HOUR_MS)
     before = await history(api, taken["taskId"])
-    await move(api, format_=format_)
+    await move(api)
 
     task, worker = (await tasks(api))["booking"]["id"], await locate(api) | HOLDER
     assert await history(api, task) == before
@@ -412,7 +410,7 @@ async def test_a_resent_member_keeps_the_history_that_it_inherited(api, move):
     await end(api, taken, "nack", retry=False)
     await post(api, f"/tasks/{taken['taskId']}/reopen", input="a", retriedAt="2999-01-01T00:00:00Z")
     before = await history(api, taken["taskId"])
-    await move(api, format_=4)
+    await move(api)
     group, _ = await gather(api, "ab")
     assert await history(api, (await members(api, group))["a"]["id"]) == before
 
@@ -434,7 +432,7 @@ async def test_a_member_that_was_cancelled_with_its_lead_keeps_messages_from_bef
     await end(api, taken, "postpone", delayMs=HOUR_MS)
     await post(api, f"/tasks/{lead}/cancel")
     await send_to_member()
-    await move(api, format_=4)
+    await move(api)
     assert (await send_to_member())["number"] == 2
 
 
@@ -451,7 +449,7 @@ async def test_a_retry_from_a_step_ends_its_members_before_and_after_the_move(ap
     if is_retried_first:
         await post(api, f"/tasks/{lead}/retry", fromStep=1)
         api.replica.advance(1_000)
-    await move(api, format_=8)
+    await move(api)
     if not is_retried_first:
         (failed,) = (await api.call("GET", "/failed-tasks"))["tasks"]
         await post(api, f"/tasks/{failed['id']}/retry", fromStep=1)
@@ -495,7 +493,7 @@ async def test_export_names_a_durable_job_that_it_cannot_move(api, move):
     with pytest.raises(CommandError, match=f"cannot be moved, .*: {resent}. Retry"):
         await move(api)
     await end(api, await admit(api, await locate(api)))
-    await move(api, format_=1)
+    await move(api)
 
 
 @served
@@ -503,5 +501,5 @@ async def test_import_does_not_resume_a_history_that_level_4_left_behind(api, mo
     with monkeypatch.context() as at_level_4:
         at_level_4.setattr(retries, "_has_history", lambda view, task: False)
         assert not (await retry_beside_a_holder(api, name="a", fingerprint="a"))["created"]
-    await move(api, format_=4)
+    await move(api)
     assert (await admit(api, await locate(api))).status == 204

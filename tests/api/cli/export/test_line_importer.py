@@ -2,16 +2,11 @@
 
 import asyncio
 import json
-from functools import partialmethod
-
-import pytest
 
 from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.export.importer import Importer
-from runstate_api.testing.replica import MemoryReplica
 from tests.api.cli.export.test_exporter import HOLDER, exported
-from tests.api.support.server import OPERATOR_KEY, served, serving
+from tests.api.support.server import OPERATOR_KEY, served
 
 
 async def move(api, tmp_path, lines):
@@ -95,20 +90,6 @@ async def test_code_that_declares_an_earlier_value_still_runs(api, tmp_path):
         for value in values:
             declared = await api.call("PUT", f"/{path}/by-name/a", fixed | {field: value, "acceptEarlier": True})
             assert (declared.status, declared[field]) == (200, values[-1])
-
-
-@served
-async def test_a_level_1_cluster_rejects_a_later_export_before_creating_a_space(api, tmp_path, monkeypatch):
-    queue = (await api.call("POST", "/mailboxes", {"name": "q"}))["id"]
-    plain = exported(api, api.space)
-    await api.call("POST", f"/mailboxes/{queue}/pause", {})
-    monkeypatch.setattr(MemoryReplica, "__init__", partialmethod(MemoryReplica.__init__, feature_level=1))
-    async with serving() as older:
-        with pytest.raises(CommandError, match=r"Nothing was imported.*`runstate cluster feature-level 2`"):
-            await move(older, tmp_path, exported(api, api.space))
-        assert len((await older.operate("GET", "/spaces"))["spaces"]) == 1
-        await move(older, tmp_path, plain)
-        assert len((await older.call("GET", "/mailboxes"))["mailboxes"]) == 1
 
 
 @served

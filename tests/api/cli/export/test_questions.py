@@ -5,20 +5,12 @@ import json
 import os
 import subprocess
 import sys
-from functools import partialmethod
-
-import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
-from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.export.importer import Importer
-from runstate_api.testing.replica import MemoryReplica
-from runstate_statemachine.tenancy.spaces import SPACES
 from tests.api.cli.export.test_exporter import HOLDER
 from tests.api.cli.export.test_jobs import HOUR_MS, admit, end, history, locate, post, tasks
 from tests.api.cli.export.test_jobs import move as move
-from tests.api.support.server import OPERATOR_KEY, served, serving
+from tests.api.support.server import served
 
 # A lead gathers two members that ask. One has its answer before the export, but has yet to receive it.
 PROGRAM = """
@@ -104,7 +96,7 @@ async def test_questions_keep_their_ids_states_and_answers(api, move):
         return found
 
     before = await contents()
-    await move(api, format_=7)
+    await move(api)
     assert await contents() == before
     listed = [one["id"] for one in (await api.call("GET", "/questions"))["questions"]]
     assert sorted(listed) == ["qst_failed", "qst_open", "qst_rewound"]
@@ -121,7 +113,7 @@ async def test_an_imported_job_reports_that_its_stream_is_missing(api, move):
         return (await api.call("POST", "/streams/read", {"streams": [{"taskId": task_id}]}))["pages"][0]
 
     await end(api, await start_wait(api, "lead", name="qst_1", question="Pay?"), "postpone", delayMs=0)
-    await move(api, format_=7)
+    await move(api)
     assert "call job.result()" in (await read())["error"]["message"]
     where = await locate(api) | {"mailboxId": (await api.call("PUT", "/mailboxes/by-name/lead", {}))["id"]}
     await end(api, await admit(api, where | {"historyFormat": 1}), "steps", format=1, stream={"first": 1})
@@ -135,7 +127,7 @@ async def test_a_question_keeps_its_exact_text_at_the_size_limit(api, move):
     record = b'{"number":2,"kind":"wait","body":"b","name":"qst_1","question":%s}' % text
     body = b'{"token":"%s","format":1,"records":[%s]}' % (taken["token"].encode(), record)
     assert (await api.call("POST", f"/messages/{taken['messageId']}/steps", body))["lastRecord"] == 2
-    await move(api, format_=7)
+    await move(api)
     assert text in (await api.call("GET", "/questions/qst_1")).content
 
 
@@ -145,7 +137,7 @@ async def test_an_answer_still_belongs_to_its_plain_wait(api, move):
     await end(api, taken, "steps", format=1, records=[{"number": 2, "kind": "wait", "body": "b", "name": "approval"}])
     await answer(api, taken["taskId"], "approval")
     await end(api, taken, "postpone", delayMs=HOUR_MS)
-    await move(api, format_=7)
+    await move(api)
 
     task = (await tasks(api))["booking"]
     assert [wait["step"] for wait in task["waitsFor"]["messages"]] == [2]
@@ -169,7 +161,7 @@ async def test_an_answer_in_the_payload_store_still_needs_a_worker_that_reads_it
     reference = {"$runstate.message": {"sha256": "ab" * 32, "bytes": 100_000}}
     await post(api, f"/tasks/{taken['taskId']}/send", {"topic": "approval", "step": 1, "data": reference})
     await end(api, taken, "postpone", delayMs=HOUR_MS)
-    await move(api, format_=7)
+    await move(api)
 
     task = (await tasks(api))["booking"]
     taken = await post(api, "/tasks/admit", await locate(api) | HOLDER, mailboxId=task["mailboxId"], historyFormat=4)
@@ -177,18 +169,6 @@ async def test_an_answer_in_the_payload_store_still_needs_a_worker_that_reads_it
     for format_, code in ((3, "CONFLICT"), (4, "")):
         body = {"token": taken["token"], "format": format_, "records": [receipt]}
         assert (await api.call("POST", f"/messages/{taken['messageId']}/steps", body)).code == code
-
-
-@served
-async def test_import_below_level_7_fails_before_it_creates_anything(api, move, tmp_path, monkeypatch):
-    await start_wait(api, "refund", name="qst_1", question="Refund 5?")
-    await move(api, format_=7)
-    (file := tmp_path / "copy").write_bytes((tmp_path / "export").read_bytes())
-    monkeypatch.setattr(MemoryReplica, "__init__", partialmethod(MemoryReplica.__init__, feature_level=6))
-    async with serving() as other:
-        with pytest.raises(CommandError, match="requires feature level 7, but the cluster uses level 6"):
-            await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run)
-        assert len(other.replica.machine.store.rows(SPACES)) == 1
 
 
 @served
@@ -200,7 +180,7 @@ async def test_an_imported_lead_lists_the_question_of_its_member_and_finishes(ap
         return list(map(json.loads, (await asyncio.to_thread(subprocess.check_output, line, **options)).splitlines()))
 
     (unanswered,) = await run("ask")
-    await move(api, format_=8)
+    await move(api)
     assert await run("answer") == [unanswered, ["yes", "no", True]]
 
 
@@ -210,6 +190,6 @@ async def test_closed_topic_stays_closed(api, move):
     closing = {"number": 2, "kind": "outcome", "body": "b", "ends": 1, "closes": "more"}
     await end(api, taken, "steps", format=1, records=[closing])
     await end(api, taken, "postpone", delayMs=HOUR_MS)
-    await move(api, format_=7)
+    await move(api)
     sent = await api.call("POST", f"/tasks/{(await tasks(api))['turn']['id']}/send", {"topic": "more", "data": 1})
     assert sent.body["error"]["details"]["reason"] == "closed"

@@ -8,7 +8,6 @@ import asyncio
 import os
 import traceback
 from contextlib import suppress
-from functools import partialmethod
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -25,7 +24,6 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.export import line_importer
 from runstate_api.cli.export.exporter import export, lines
 from runstate_api.cli.export.importer import Importer
-from runstate_api.testing.replica import MemoryReplica
 from runstate_cluster.backup.create import back_up_machine
 from runstate_statemachine.primitives.groups.state import GROUPS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -120,9 +118,7 @@ def check_move(driver, random):
     if driver.first.feature_level >= 3 and random.randrange(2):
         name_groups(driver)
     source, interruptions = driver.first, random.choice([0, 6])
-    level = random.randint(source.feature_level, FEATURE_LEVEL)
-    with patch.object(MemoryReplica, "__init__", partialmethod(MemoryReplica.__init__, feature_level=level)):
-        replica = LocalReplica()
+    replica = LocalReplica()
     replica.clocks.wall_ms = source.wall_now_ms
     with TemporaryDirectory() as folder:
         backup, file = Path(folder, "backup"), Path(folder, "export")

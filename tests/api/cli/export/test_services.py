@@ -3,7 +3,6 @@
 import asyncio
 import json
 from contextlib import suppress
-from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +11,9 @@ from msgspec.structs import astuple
 
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.export.importer import Importer
-from runstate_api.testing.replica import MemoryReplica
 from runstate_statemachine.primitives.budgets.spending_handlers import ListSpending, list_all
 from runstate_statemachine.primitives.budgets.spending_restore import ROWS_MAX
-from runstate_statemachine.tenancy.spaces import SPACES
 from tests.api.cli.export.test_exporter import HOLDER, Interrupted, exported
 from tests.api.support.server import OPERATOR_KEY, Api, served, serving
 
@@ -85,7 +81,6 @@ async def test_keys_and_tags_move_and_outcomes_keep_their_expiry(
         for key, state in (("done", "COMPLETED"), ("stopped", "CANCELLED"), ("late", "EXPIRED"), ("open", None))
     ]
     unfinished = [("task", "failed", "FAILED", True, 0), ("task", "failed", "WAITING", True, 1)]
-    assert before[0]["format"] == 3
     assert summary(before) == [
         *runs,
         *(("once", "2h", "DONE", None, 1), ("once", "9h", "DONE", None, 8)),
@@ -111,19 +106,6 @@ async def test_keys_and_tags_move_and_outcomes_keep_their_expiry(
                 space = await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run)
         after = exported(other, space)
     assert summary(after) == [*runs, ("once", "9h", "DONE", None, 6), ("task", "9h", "SUCCEEDED", True, 6), *unfinished]
-
-
-@served
-async def test_import_below_level_3_fails_before_it_creates_anything(
-    api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    file, _ = await export(api, tmp_path)
-    monkeypatch.setattr(MemoryReplica, "__init__", partialmethod(MemoryReplica.__init__, feature_level=2))
-    async with serving() as other:
-        spaces = len(other.replica.machine.store.rows(SPACES))
-        with pytest.raises(CommandError, match="requires feature level 3, but the cluster uses level 2"):
-            await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run)
-        assert len(other.replica.machine.store.rows(SPACES)) == spaces
 
 
 @served
@@ -187,7 +169,6 @@ async def test_bills_move_and_stay_in_their_periods(api: Api, tmp_path: Path, da
             await api.call("POST", f"/budgets/{budget}/charge", charge)
     file, lines = tmp_path / "space.jsonl", exported(api, api.space)
     file.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    assert lines[0]["format"] == 4
     api.replica.advance(days_later * 24 * HOUR_MS)
     await api.run("tick")
     async with serving() as other:

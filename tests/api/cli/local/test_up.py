@@ -105,6 +105,21 @@ def test_bootstrap_waits_for_nodes_that_take_minutes_to_start(tmp_path: Path) ->
             runner.run(asyncio.wait_for(prepare(local, print), 300))
 
 
+def test_is_not_ready_until_the_cluster_has_raised_its_level(tmp_path: Path) -> None:
+    with PortBlock() as block:
+        command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", str(block.ports[0])]
+        held = tree_environ() | {"RUNSTATE_NODE_MAX_FEATURE_LEVEL": "8"}
+        with closing(Program("up", command, tmp_path / "held.log", environ=held, directory=tmp_path)) as up:
+            eventually(lambda: "waiting for feature level 9" in up.output(), what=up.log_tail)
+            assert "`max_feature_level` (n1: " in up.output()
+            assert up.terminate() == 0
+            assert "export " not in up.output()
+        with closing(Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)) as up:
+            eventually(lambda: "Ctrl-C stops" in up.output(), what=up.log_tail)
+            assert run(tmp_path, "cluster", "feature-level").out.startswith("the cluster uses feature level 9\n")
+            assert up.terminate() == 0
+
+
 def test_reports_why_a_node_cannot_start(tmp_path: Path) -> None:
     with PortBlock() as block:
         command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", str(block.ports[0])]

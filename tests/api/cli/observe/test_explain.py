@@ -108,7 +108,7 @@ def test_an_earlier_error_is_not_blamed_for_an_expired_lease(space: Space) -> No
     shown = space.run("explain", task).out
     assert "\nLast error:\n  the worker died, or could not renew its lease in time (worker 'bob')\n" in shown
     assert "Traceback" not in shown
-    assert "attempts_exhausted; last error: the worker died" in space.run("tasks", "--state", "failed").out
+    assert "attempts_exhausted; last error: the worker died" in space.run("jobs", "--state", "failed").out
     assert shown.endswith("lease expired\n")
     assert "(shortened; --json prints all of it)" in shown
 

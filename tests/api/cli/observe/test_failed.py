@@ -33,7 +33,7 @@ def test_lists_current_failures_of_a_queue_and_a_run(space):
     assert space.run("failed", "--queue", "review").err == "no failed jobs found\n"
 
 
-@pytest.mark.parametrize("command", [("tasks",), ("holders",), ("events",), ("explain", "r")])
+@pytest.mark.parametrize("command", [("jobs",), ("holders",), ("events",), ("explain", "r")])
 def test_a_task_is_shown_by_its_label(space, command):
     run, queue = space.scope(), space.queue()
     space.submit(run, queue, "q:943c6d3c", input="https://example.com/7")

@@ -49,11 +49,6 @@ def test_filters_by_queue_and_run(space: Space) -> None:
     assert len(json.loads(space.run("jobs", "--queue", "q", "--json").out)) == 2
 
 
-def test_tasks_is_an_alias(space: Space) -> None:
-    job = space.submit(space.scope(), space.queue())
-    assert [row["id"] for row in json.loads(space.run("tasks", "--json").out)] == [job]
-
-
 def test_reports_when_there_are_no_jobs(space: Space) -> None:
     assert space.run("jobs").err == "no unfinished jobs found; use --state all to include every state\n"
     assert space.run("jobs", "--state", "all").err == "no jobs found\n"

@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-import runstate.testing
 from runstate_api.core.unsafe_text import UNSAFE_CHARACTERS
 from tests.api.support.durable_job import DurableJob
 
@@ -113,20 +112,17 @@ def test_an_answer_can_begin_with_a_byte_order_mark(space, job, monkeypatch, arg
     assert [message["data"] for message in job.messages()] == ["Grüße"]
 
 
-@pytest.mark.parametrize(("encoding", "cause"), [("utf-16", "is encoded as UTF-16"), ("cp1252", "is not UTF-8 text")])
-def test_an_answer_in_another_encoding_is_refused_with_the_cause(space, job, monkeypatch, encoding, cause):
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+def test_an_answer_in_another_encoding_is_refused_with_the_cause(space, job, monkeypatch, encoding):
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO('"Grüße"'.encode(encoding))))
     result = space.run("answer", job.ask("Which greeting?"), "-")
-    assert (result.status, f"standard input {cause}" in result.err, job.messages()) == (64, True, [])
+    assert (result.status, "standard input is not UTF-8 text" in result.err, job.messages()) == (64, True, [])
 
 
 @pytest.mark.parametrize("command", [("questions", "qst_1"), ("answer", "qst_1", "true")])
-def test_an_unknown_id_and_a_lower_level_are_errors(space, command):
+def test_an_unknown_id_is_an_error(space, command):
     unknown = space.run(*command)
     assert (unknown.status, "question 'qst_1' not found" in unknown.err) == (70, True)
-    with runstate.testing.server(feature_level=6) as space.server:
-        early = space.run(*command)
-    assert (early.status, "then run `runstate cluster feature-level 7`" in early.err) == (70, True)
 
 
 def test_a_question_its_label_and_its_answerer_cannot_control_the_terminal(space):

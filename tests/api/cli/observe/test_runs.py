@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-import runstate.testing
 from tests.api.support.cli_space import Space
 
 
@@ -77,13 +76,6 @@ def test_filters_requests_by_key_tag_and_time(space: Space) -> None:
 def test_rejects_an_unclear_filter(space: Space, flag: str) -> None:
     with pytest.raises(SystemExit, match="64"):
         space.run("runs", flag)
-
-
-def test_below_level_3_runs_are_listed_and_new_filters_are_rejected(space: Space) -> None:
-    with runstate.testing.server(feature_level=2) as space.server:
-        child = space.do("POST", "/scopes", {"parentId": space.scope("root")})["id"]
-        assert child in space.run("runs", "--run", "root").out
-        assert "`runstate runs --key` requires feature level 3" in space.run("runs", "--key", "a").err
 
 
 def test_a_child_of_a_stopped_run_is_listed_as_cancelled(space):
