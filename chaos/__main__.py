@@ -25,11 +25,6 @@ def main() -> int:
         "--faults", default="", help=f"comma-separated faults to inject, in order (default: all): {', '.join(FAULTS)}"
     )
     parser.add_argument("--bug", default="", choices=["", *BUGS], help="inject this bug into every node")
-    parser.add_argument(
-        "--raise-level",
-        action="store_true",
-        help="start at the previous feature level and raise it halfway (default: in every second run without --bug)",
-    )
     parser.add_argument("--out", type=Path, help="directory for reports and logs (default: a new temporary directory)")
     options = parser.parse_args()
     faults = [name.strip() for name in options.faults.split(",") if name.strip()]
@@ -41,8 +36,7 @@ def main() -> int:
     for seed in range(options.seed, options.seed + options.runs):
         folder = out / f"seed-{seed}"
         print(f"seed {seed}, in {folder}", flush=True)
-        raise_level = options.raise_level or ((seed - options.seed) % 2 == 1 and not options.bug)
-        plan = Plan(seed, options.seconds, faults, options.bug, raise_level)
+        plan = Plan(seed, options.seconds, faults, options.bug)
         outcome = run(plan, folder, lambda line: print(line, flush=True))
         for verdict in outcome.verdicts:
             print(f"  {'passed' if verdict.passed else 'FAILED'}  {verdict.invariant}")

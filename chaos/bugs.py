@@ -7,7 +7,6 @@ process only. The server never imports this module.
 import itertools
 import sys
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,7 +14,6 @@ import msgspec
 from runstate_api import cli
 from runstate_api.dispatch.proposals import WritePath
 from runstate_api.longpoll.watchers import WatchRegistry
-from runstate_cluster.bootstrap import genesis
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.wal.log import Wal
@@ -23,6 +21,7 @@ from runstate_statemachine.core import audit
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.diagnostics import watch
 from runstate_statemachine.diagnostics.watch import Filter
+from runstate_statemachine.idempotency import late_copies
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import keyed, leases
 from runstate_statemachine.leasing.leases import Lease
@@ -550,9 +549,9 @@ def mix_up_watched_results() -> None:
 
 
 @bug
-def stay_at_level_2() -> None:
-    """The cluster starts at feature level 2, which applies a delayed copy of a rejected request."""
-    replace(genesis, "genesis_entry", lambda old: partial(old, feature_level=2))
+def forget_rejections() -> None:
+    """A delayed copy of a rejected request is applied."""
+    replace(late_copies, "fence_off", lambda old: lambda *given: None)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -43,8 +43,7 @@ def command(outcome: Outcome) -> str:
     plan = outcome.plan
     faults = f' --faults "{",".join(plan.faults)}"' if plan.faults else ""
     bug = f" --bug {plan.bug}" if plan.bug else ""
-    level = " --raise-level" if plan.raise_level else ""
-    return f"python -m chaos --seed {plan.seed} --seconds {plan.seconds:g}{faults}{bug}{level}"
+    return f"python -m chaos --seed {plan.seed} --seconds {plan.seconds:g}{faults}{bug}"
 
 
 def summary(outcome: Outcome) -> dict[str, Any]:

@@ -4,7 +4,6 @@ The seed determines the faults, their order and their durations. The operating s
 a run is not exactly reproducible. Use `make simulate` for that.
 """
 
-import math
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,8 +17,7 @@ from chaos.harness import members, node_sdk
 from chaos.harness.cluster import Space
 from chaos.harness.load.processes import Load
 from chaos.harness.load.record import Request
-from chaos.harness.load.work import CLIENTS, LEVEL_2_CLIENTS
-from chaos.harness.waiting import eventually
+from chaos.harness.load.work import ALL_CLIENTS
 from chaos.history import History
 from chaos.injection.faults import DISK_SPACE_FAULTS, FAULTS, MEMBERSHIP_FAULTS
 from chaos.injection.registry import FaultContext
@@ -27,11 +25,9 @@ from chaos.testbed.background_loop import BackgroundLoop
 from chaos.testbed.fenced_resource import FencedResource
 from chaos.testbed.leadership import LeadershipMonitor, RoleSample
 from chaos.testbed.proxied_cluster import ProxiedCluster
-from chaos.workloads import late_messages
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.processes import WorkerProcesses
-from chaos.workloads.registry import LEVELS, RECOVERY_SECONDS
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from chaos.workloads.registry import RECOVERY_SECONDS
 
 WORKERS, LOAD_GENERATORS = 3, 2
 WARM_UP_RESPONSES = 60  # before the first fault
@@ -50,14 +46,12 @@ class Plan:
         faults: The names of the faults, in order. If empty, a membership change comes first, so that every run has
             one, and then all faults in a seeded order.
         bug: The name of a bug to inject into every node, if any.
-        raise_level: Whether to start at the previous feature level, and raise it halfway through the faults.
     """
 
     seed: int
     seconds: float
     faults: Sequence[str] = ()
     bug: str = ""
-    raise_level: bool = False
 
 
 @dataclass(frozen=True)
@@ -101,15 +95,12 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         BackgroundLoop() as background,
         ProxiedCluster(directory / "cluster", background, seed=str(plan.seed), bug=plan.bug) as cluster,
     ):
-        outcome.verdicts.append(run_check("the cluster starts", lambda: _start(cluster, plan)))
+        outcome.verdicts.append(run_check("the cluster starts", lambda: _start(cluster)))
         if not outcome.passed:
             return outcome
         resource = FencedResource(background)
         agents, requests = cluster.space("agents"), cluster.space("requests")
         _keep_all_events(agents)
-        level = cluster.nodes[0].operator_call("GET", "/cluster").body["featureLevel"]
-        if level < max(LEVELS.values()):
-            outcome.skipped.append(f"the workloads of higher feature levels: the cluster uses level {level}")
         with (
             WorkerProcesses(
                 agents,
@@ -118,7 +109,6 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
                 size=WORKERS,
                 seed=str(plan.seed),
                 with_node=with_node,
-                feature_level=level,
             ) as workers,
             Load(
                 requests,
@@ -127,7 +117,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
                 pause_ms=30,
                 idle_ms=0,
                 seed=str(plan.seed),
-                clients=f"{CLIENTS},{LEVEL_2_CLIENTS}",
+                clients=ALL_CLIENTS,
             ) as load,
             LeadershipMonitor(cluster) as leadership,
         ):
@@ -158,7 +148,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         outcome.verdicts.append(
             run_check("the final state is readable", lambda: _read_final_state(agents, events, audit, budgets, pools))
         )
-        evidence = Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node, audit, pools, level)
+        evidence = Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node, audit, pools)
         outcome.verdicts += check_workers(evidence)
         outcome.verdicts += check_requests(outcome.requests)
         outcome.verdicts += check_nodes(
@@ -167,9 +157,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
     return outcome
 
 
-def _start(cluster: ProxiedCluster, plan: Plan) -> None:
-    if plan.raise_level:
-        cluster.bootstrap_command = ("-m", "chaos.testbed.previous_level")
+def _start(cluster: ProxiedCluster) -> None:
     cluster.start()
 
 
@@ -193,7 +181,6 @@ def _inject_faults(
     first = [] if plan.faults else [rng.choice(MEMBERSHIP_FAULTS)]
     names = chain(first, _cycle(plan.faults or available, rng, shuffled=not plan.faults))
     until = time.monotonic() + plan.seconds
-    raise_at = until - plan.seconds / 2 if plan.raise_level else math.inf
     while time.monotonic() < until:
         time.sleep(rng.uniform(*FAULT_GAP_SECONDS))
         name, lasts = next(names), rng.uniform(*FAULT_SECONDS)
@@ -205,20 +192,6 @@ def _inject_faults(
             members.wait_for_agreement(cluster)
         finally:
             outcome.faults.append(InjectedFault(name, began_ns, time.monotonic_ns()))
-        if time.monotonic() >= raise_at:
-            progress(f"{(time.monotonic_ns() - outcome.began_ns) / 1e9:6.1f} s  raising to level {FEATURE_LEVEL}")
-            _raise_level(cluster, workers)
-            raise_at = math.inf
-
-
-def _raise_level(cluster: ProxiedCluster, workers: WorkerProcesses) -> None:
-    wanted = {"featureLevel": FEATURE_LEVEL}
-    with late_messages.jobs_held(workers.folder):
-        eventually(
-            lambda: cluster.leader().operator_call("POST", "/cluster/feature-level", wanted).body == wanted,
-            within_seconds=30,
-            what=f"feature level {FEATURE_LEVEL}",
-        )
 
 
 def _cycle(names: Sequence[str], rng: random.Random, *, shuffled: bool) -> Iterator[str]:

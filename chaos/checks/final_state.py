@@ -39,8 +39,8 @@ def check_final_state(
 
 def check_retries(cluster: Cluster, space: Space, requests: list[Request]) -> None:
     """Retry a sample of requests on every node, and assert that each returns its original response and log index."""
-    level_2 = sorted({"call.begin", "task.admit-many"} & {one.kind for one in requests})
-    for kind in ("claim.acquire", "once.acquire", "scope.create", "task.admit", *level_2):
+    optional = sorted({"call.begin", "task.admit-many"} & {one.kind for one in requests})
+    for kind in ("claim.acquire", "once.acquire", "scope.create", "task.admit", *optional):
         kept = [one for one in requests if one.kind == kind and one.key and one.status in (200, 201)]
         for one in sample_evenly([one for one in kept if once_state(one.reply) == "ACQUIRED"]):
             for node in cluster.nodes:

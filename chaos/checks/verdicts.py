@@ -20,7 +20,7 @@ from chaos.harness.committed_log import Replay, committed_log
 from chaos.harness.load.record import Request
 from chaos.workloads import node_worker
 from chaos.workloads.evidence import Evidence
-from chaos.workloads.registry import COVERAGE, INVARIANTS, at_level, check_expected_errors, check_liveness
+from chaos.workloads.registry import COVERAGE, INVARIANTS, check_expected_errors, check_liveness
 
 MAX_VIOLATIONS = 20  # reported for one invariant
 MAX_VIOLATION_CHARACTERS = 2_000
@@ -56,7 +56,7 @@ def run_check(invariant: str, check: Callable[[], Iterable[str] | None]) -> Verd
 def check_workers(evidence: Evidence) -> Iterator[Verdict]:
     """Check the worker histories."""
     for table in (INVARIANTS, COVERAGE):
-        for invariant, check in at_level(table, evidence.feature_level).values():
+        for invariant, check in table.values():
             yield run_check(invariant, partial(check, evidence))
     for invariant, check in generations.INVARIANTS.items():
         yield run_check(invariant, partial(check, evidence))

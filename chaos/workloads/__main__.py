@@ -1,6 +1,6 @@
 """A worker process that runs all workloads concurrently until SIGTERM.
 
-Usage: `python -m chaos.workloads NAME FOLDER FENCED_RESOURCE_ADDRESS SEED FEATURE_LEVEL`. The SDK's environment
+Usage: `python -m chaos.workloads NAME FOLDER FENCED_RESOURCE_ADDRESS SEED`. The SDK's environment
 variables identify the cluster.
 """
 
@@ -31,7 +31,7 @@ from chaos.workloads import (
     watch,
 )
 from chaos.workloads.queue import declare_flaky_queue, declare_queue
-from chaos.workloads.registry import ROUNDS, at_level
+from chaos.workloads.registry import ROUNDS
 from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 
 # Concurrent loops per worker. The default is 2.
@@ -53,30 +53,19 @@ async def prepare(worker: Worker) -> None:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def main(
-    provider: Provider, name: str, folder: str, resource_address: str, seed: str, feature_level: str
-) -> None:
+async def main(provider: Provider, name: str, folder: str, resource_address: str, seed: str) -> None:
     worker = Worker(name, Path(folder), resource_address, seed, provider)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop.set)
     worker.queue, worker.flaky_queue = declare_queue(worker), declare_flaky_queue(worker)
     worker.gather_queue = gather.declare_queue(worker)
-    if int(feature_level) >= 3:
-        for workload in (partitions, schedules, wakes):
-            workload.declare_queues(worker)
-    if int(feature_level) >= 4:
-        for workload in (durable, late_messages):
-            workload.declare_queues(worker)
-    if int(feature_level) >= 5:
-        parents.declare_queues(worker)
-    if int(feature_level) >= 6:
-        for workload in (questions, streams):
-            workload.declare_queues(worker)
+    for workload in (partitions, schedules, wakes, durable, late_messages, parents, questions, streams):
+        workload.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     always.append(asyncio.create_task(hooks.serve(worker)))
     rounds = [
         worker.rounds(kind, lane, work, PAUSE_SECONDS)
-        for kind, work in at_level(ROUNDS, int(feature_level)).items()
+        for kind, work in ROUNDS.items()
         for lane in range(LANES.get(kind, 2))
     ]
     await asyncio.gather(*rounds)

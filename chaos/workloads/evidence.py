@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from chaos.history import History, Observation
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 
 @dataclass(frozen=True)
@@ -20,7 +19,6 @@ class Evidence:
         with_node: Whether the run had a Node worker.
         audit: The audit records of the workers' space.
         pools: The final state of each pool, by name.
-        feature_level: The cluster's feature level.
     """
 
     history: History
@@ -30,7 +28,6 @@ class Evidence:
     with_node: bool = False
     audit: Sequence[Mapping[str, Any]] = ()
     pools: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    feature_level: int = FEATURE_LEVEL
 
     def of(self, kind: str) -> list[Observation]:
         return self.history.of(kind)

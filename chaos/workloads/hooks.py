@@ -8,15 +8,13 @@ import itertools
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import suppress
 
 import runstate
 from chaos.workloads.evidence import Evidence
-from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
+from chaos.workloads.worker import RUN, Worker
 from runstate._runtime.loop import run_async
 
 NAME = "bookings"
-LEVEL = 8
 POLL_SECONDS = 0.2
 PATIENCE_SECONDS = 40.0
 ENDINGS = ("error", "cancel", "stop", "deadline", "success")
@@ -25,12 +23,7 @@ _endings = itertools.cycle(ENDINGS)
 
 
 async def serve(worker: Worker) -> None:
-    """Define the queue and serve it, once the cluster has the feature level. Other workloads must not wait for that."""
-    level = 0
-    while level < LEVEL:
-        await asyncio.sleep(POLL_SECONDS)
-        with suppress(*EXPECTED_ERRORS):
-            level = await run_async(worker.space.feature_level())
+    """Define the queue and serve it, with a client of its own."""
 
     async def book(name: str) -> None:
         if name.startswith("error"):

@@ -8,12 +8,9 @@ import asyncio
 import itertools
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 import runstate
-from chaos.harness.waiting import eventually
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.wakes import steps_of
@@ -26,8 +23,6 @@ TOPIC = "approval"
 MOMENTS = BEFORE_START, AFTER_START = "before", "after"  # the wait's start is appended
 POLL_SECONDS = 0.05
 OPEN_SECONDS = 2.0  # how long a step waits for the start, which a worker that is shutting down never appends
-RAISING = "raising"  # the folder that exists while the run prepares to raise the feature level
-HOLDS = UNSENT, SENT = "unsent", "sent"  # its files: each stands for a job that is held in the window
 
 _moments = itertools.cycle(MOMENTS)  # in turn, so that a slow run has both
 
@@ -78,35 +73,10 @@ class _Delivery:
 
     async def _send(self) -> None:
         """Send the message, unless an earlier delivery has. Like a poll, this runs on the SDK's private loop."""
-        await self._hold(UNSENT)
         message = {"topic": TOPIC, "data": True, "key": "only"}
         sent = (await self._worker.space.request("POST", f"/tasks/{self._task}/send", message)).body
         if not sent["duplicate"]:
             self._worker.record("late.sent", task=self._task, delivery=self._name, moment=self._moment)
-            await self._hold(SENT)
-
-    async def _hold(self, point: str) -> None:
-        """If a raise is being prepared and no other job is held at this point, wait here until it is done."""
-        marker = self._worker.folder / RAISING / point
-        with suppress(FileNotFoundError, FileExistsError):
-            marker.touch(exist_ok=False)
-            while marker.exists():
-                await asyncio.sleep(POLL_SECONDS)
-
-
-@contextmanager
-def jobs_held(folder: Path) -> Iterator[None]:
-    """Hold two jobs in the window during the block: one before its message is sent, and one after."""
-    (raising := folder / RAISING).mkdir()
-    try:
-        eventually(
-            lambda: all((raising / point).exists() for point in HOLDS),
-            within_seconds=60,
-            what="two jobs between their polls and their postponements",
-        )
-        yield
-    finally:
-        raising.rename(folder / "raised")
 
 
 def declare_queues(worker: Worker) -> None:

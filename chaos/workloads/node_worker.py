@@ -18,8 +18,8 @@ NAME_PREFIX = "node"
 ROUNDS = ("queue in Node", "gather in Node", "stacks in Node", "durable in Node", "late-messages in Node")
 
 
-def command(name: str, history: Path, feature_level: int) -> list[str]:
-    return [shutil.which("node") or "node", str(PROGRAM), name, str(history), str(feature_level)]
+def command(name: str, history: Path) -> list[str]:
+    return [shutil.which("node") or "node", str(PROGRAM), name, str(history)]
 
 
 def check(evidence: Evidence) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Parent workload: a durable job pauses for a day while it waits for its children, and only their end can wake it.
 
 A child ends once its parent has been interrupted. A racing parent then holds its postponement back, so that the child
-ends in between. Below feature level 6 no parent pauses, so a child also ends after a few seconds.
+ends in between. A fault can keep a parent from pausing, so a child also ends after a few seconds.
 """
 
 import asyncio
@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator
 
 from chaos.workloads.evidence import Evidence
-from chaos.workloads.late_messages import RAISING
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.wakes import steps_of
 from chaos.workloads.worker import Worker
@@ -29,8 +28,6 @@ def declare_queues(worker: Worker) -> None:
     async def do_child(name: str) -> str:
         until = time.monotonic() + CHILD_SECONDS
         while time.monotonic() < until and not (interrupted / name).exists():
-            if (worker.folder / RAISING).exists():  # so that a wait which began at the old level pauses at the new one
-                until = time.monotonic() + CHILD_SECONDS
             await asyncio.sleep(POLL_SECONDS)
         if not name.startswith("racing"):
             await asyncio.sleep(HEAD_START_SECONDS)

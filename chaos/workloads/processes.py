@@ -29,14 +29,12 @@ class WorkerProcesses:
         size: int,
         seed: str,
         with_node: bool,
-        feature_level: int,
     ) -> None:
         """Start `size` Python workers and, if `with_node` is true, one Node worker."""
         folder.mkdir(parents=True)
         self._space = space
         self.folder = folder
-        self._feature_level = feature_level
-        self._arguments = (str(folder), resource_address, seed, str(feature_level))
+        self._arguments = (str(folder), resource_address, seed)
         self._rng = random.Random(seed)
         self._names: list[str] = []
         self.programs = [self._start(in_node=False) for _ in range(size)]
@@ -56,7 +54,7 @@ class WorkerProcesses:
         name = f"{node_worker.NAME_PREFIX if in_node else 'w'}{len(self._names) + 1}"
         self._names.append(name)
         if in_node:
-            command = node_worker.command(name, history_path(self.folder, name), self._feature_level)
+            command = node_worker.command(name, history_path(self.folder, name))
         else:
             command = [sys.executable, "-m", "chaos.workloads", name, *self._arguments]
         return Program(name, command, self.folder / f"{name}.log", environ={**tree_environ(), **self._space.environ()})

@@ -18,10 +18,8 @@ from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
 from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import run_async
 
 NAME = "questions"
-LEVEL = 7
 RACES = EARLY, HASTY, LATE, CLOSE = "early", "hasty", "late", "close"
 TIMEOUT_SECONDS = {EARLY: 5.0, HASTY: 5.0, LATE: 0.5, CLOSE: 1.0}
 OFFSET_SECONDS = {LATE: (0.0, 0.2), CLOSE: (-0.6, 0.0)}  # of the answers from the deadline; the others go at once
@@ -83,8 +81,6 @@ def declare_queues(worker: Worker) -> None:
 
 
 async def work(worker: Worker) -> None:
-    if await run_async(worker.space.feature_level()) < LEVEL:  # the run has yet to raise it
-        return
     race = RACES[(next(_rounds) + int(worker.name[1:])) % len(RACES)]  # so that two rounds of a slow run have all
     name = f"{race}-{worker.unique()}"
     job = await worker.queues[NAME].asend(name)

@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from chaos.workloads import (
     admission,
@@ -37,8 +36,6 @@ from chaos.workloads import (
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 
-T = TypeVar("T")
-
 ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "claims": claims.work,
     "once": once.work,
@@ -71,15 +68,6 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "streams": streams.work,
     "hooks": hooks.work,
 }
-# The feature level of the rounds and workloads that need more than level 2.
-LEVELS = dict.fromkeys(("once-ttl", "task-ttl", "expiry", "children", "caps"), 3)
-LEVELS |= dict.fromkeys(("ledgers", "tenants", "partitions", "schedules", "wakes"), 3)
-LEVELS |= dict.fromkeys(("durable", "durable-messages", "durable-steps", "late-messages"), 4)
-LEVELS |= dict.fromkeys(("durable in Node", "late-messages in Node"), 4)
-LEVELS["parents"] = 5  # a run that starts there is raised to level 6
-LEVELS["questions"] = questions.LEVEL - 1  # likewise; its rounds wait for the raise
-LEVELS["streams"] = streams.LEVEL - 1
-LEVELS["hooks"] = hooks.LEVEL - 1
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 ROUND_FACTORS = {"streams": 2}  # its round has four deliveries in a row, each with a model call
@@ -137,11 +125,6 @@ COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
 }
 
 
-def at_level(table: dict[str, T], feature_level: int) -> dict[str, T]:
-    """Return the entries of a table above that a cluster at this feature level supports."""
-    return {name: entry for name, entry in table.items() if feature_level >= LEVELS.get(name, 0)}
-
-
 def check_expected_errors(evidence: Evidence) -> Iterator[str]:
     """Yield a violation for each error that the faults do not explain."""
     for fact in evidence.of("round.surprise"):
@@ -157,7 +140,7 @@ def check_liveness(evidence: Evidence) -> Iterator[str]:
     if not any(fact.at_ns >= evidence.healed_ns for fact in evidence.of("watch.saw")):
         yield "watch: no worker received an event after the last fault"
     kinds = (*ROUNDS, *(node_worker.ROUNDS if evidence.with_node else ()))
-    for kind in at_level(dict.fromkeys(kinds), evidence.feature_level):
+    for kind in kinds:
         mine = [fact for fact in after if fact["kind"] == kind]
         if not any(not fact["trouble"] for fact in mine):
             yield f"{kind}: no round succeeded after the last fault"

@@ -26,11 +26,9 @@ from chaos.workloads.queue import BACKOFF
 from chaos.workloads.wakes import steps_of
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
 from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import run_async
 
 LEADS = "editors"
 HELPERS = "writers"
-LEVEL = 8
 STREAM: runstate.StreamContent = {"reasoning": True, "tools": [SHOWN_TOOL]}
 PROMPTS = WHOLE, CUT, FROZEN = "whole", "cut", "frozen"  # a response begins with its prompt
 WORDS = {WHOLE: 6, CUT: 10, FROZEN: 10, PRIVATE: 2}
@@ -179,8 +177,6 @@ async def _answer(worker: Worker, reader: _Reader) -> None:
 
 
 async def work(worker: Worker) -> None:
-    if await run_async(worker.space.feature_level()) < LEVEL:  # the run has yet to raise it
-        return
     job = await worker.queues[LEADS].asend(worker.unique())
     live = _Reader(worker, job, "live")
     readers = [live.read(), _Reader(worker, job, "resuming").read(resumes=True), _answer(worker, live)]

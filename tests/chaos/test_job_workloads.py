@@ -114,10 +114,6 @@ def test_each_ending_without_success_has_one_hook(state, jobs, told, violation):
     expect(hooks.check(evidence(*facts, settled, events=events)), violation)
 
 
-def test_a_run_must_exercise_the_workloads_of_its_feature_level():
-    at_2, at_3, at_4, at_7 = (
-        {one.invariant for one in check_workers(evidence(feature_level=level)) if not one.passed}
-        for level in (2, 3, 4, 7)
-    )
-    assert at_7 - at_2 == {invariant for invariant, _ in COVERAGE.values()}
-    assert at_4 - at_3 == {COVERAGE["durable"][0], COVERAGE["late-messages"][0]}
+def test_a_run_must_exercise_its_workloads():
+    failed = {one.invariant for one in check_workers(evidence()) if not one.passed}
+    assert failed >= {invariant for invariant, _ in COVERAGE.values()}

@@ -18,7 +18,7 @@ LEASE_SECONDS = 600
 BULK_TASKS = 3
 FORGOTTEN_KEY_SECONDS = 10  # a delayed copy of an acquire can hold a key for good, so the clients move on
 CLIENTS = "claims=2,once=2,tasks=2,scopes=2,runs=1,watch=1"
-LEVEL_2_CLIENTS = "forgets=3,bulk=1,results=1"
+ALL_CLIENTS = f"{CLIENTS},forgets=3,bulk=1,results=1"
 
 Work = Callable[[Client, str, int], Awaitable[None]]
 
