@@ -12,9 +12,7 @@ from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.replica.members.peer_set import REMOVED_AFTER_S
 from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
-from runstate_statemachine.schema.log_entry import genesis_entry
-from tests.simulation.harness.cluster import WALL_MS, SimulatedCluster, SimulatedNode, attempt, simulate
-from tests.simulation.harness.disk import Disk
+from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.harness.membership_history import Members
 from tests.simulation.harness.network import REQUEST_S
 from tests.simulation.seeds import EARLY, progress
@@ -364,10 +362,7 @@ def test_a_learner_that_is_cut_off_before_it_has_the_log_does_not_exit_as_remove
 @pytest.mark.parametrize("node_id", ["z1", "n2"], ids=["new ID", "initial ID"])
 def test_a_learner_of_an_upgraded_cluster_exits_if_it_is_removed_before_it_has_the_log(node_id: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        entry = genesis_entry("simulated", cluster.members.current.voters, WALL_MS, bytes(16), feature_level=1)
-        for node in cluster.nodes.values():
-            node.disk = Disk.with_genesis(entry)
-        cluster.genesis = cluster["n1"].disk.records[0]
+        cluster.begin_at_level(1)
         await cluster.start()
         await cluster.until(lambda: cluster["n1"].running.ready)
         operator = Operator(cluster)

@@ -107,6 +107,8 @@ class Servers:
             return {"server": number, "url": server.url, "space_id": server.space_id, "api_key": server.api_key}
         if command["do"] == "advance":
             self._servers[command["server"]].advance(round(command["seconds"] * 1000))
+        elif command["do"] == "raise":  # for the SDKs' own tests, which can open a server at a lower `feature_level`
+            self._servers[command["server"]].replica.raise_level()
         else:
             await self._servers.pop(command["server"]).stop()
         return {}

@@ -98,6 +98,13 @@ class SimulatedCluster:
     def __getitem__(self, node_id: str) -> SimulatedNode:
         return self.machines[node_id]
 
+    def begin_at_level(self, level: int) -> None:
+        """Give the nodes the genesis entry of an older release. Call this before they start."""
+        entry = genesis_entry("simulated", self.members.current.voters, WALL_MS, bytes(16), feature_level=level)
+        for node in self.nodes.values():
+            node.disk = Disk.with_genesis(entry)
+        self.genesis = self["n1"].disk.records[0]
+
     def commission(self, node_id: str) -> SimulatedNode:
         """Put a machine into service, without starting it. A new one has an empty disk."""
         if node_id not in self.machines:
@@ -122,6 +129,7 @@ class SimulatedCluster:
             advertise=f"http://{node_id}.test",
             peers={peer: self.address(peer) for peer in self[node_id].peers},
             data=Path("/nowhere"),
+            max_feature_level=self[node_id].max_feature_level,
             heartbeat_ms=HEARTBEAT_MS * self.slowdown,
             election_timeout_ms=(ELECTION_TIMEOUT_MS[0] * self.slowdown, ELECTION_TIMEOUT_MS[1] * self.slowdown),
         )

@@ -150,6 +150,7 @@ class SimulatedNode:
 
     Attributes:
         peers: The IDs in its `peers` option.
+        max_feature_level: That option. A level that no node would accept imitates an older release.
         starts: The number of process starts.
         removed: Whether the last process found that it was removed from the cluster.
         wiped_at: The index of the member list when its disk was last replaced with an empty one.
@@ -162,6 +163,7 @@ class SimulatedNode:
         self.incarnation = incarnation
         self.disk = disk
         self.peers = list(cluster.ids)
+        self.max_feature_level = 0
         self.removed = False
         self.wiped_at = 0
         self.memory = SimulatedMemory()
@@ -265,7 +267,7 @@ class SimulatedNode:
         if not self.disk.records:
             await join(cluster.network, config, self.disk, self.incarnation, cluster.genesis)
         self.disk.lives.append(random.Random(f"{cluster.seed} {self.id} {self.starts} life").getrandbits(62))
-        lives = SimulatedBootHistory(self.disk)
+        lives = SimulatedBootHistory(self.disk, config.reported_feature_level)
         transport = SimulatedTransport(cluster.network, self.id, self.incarnation, config.peers, lives, end)
         rng = random.Random(f"{cluster.seed} {self.id} {self.starts} thread")
         self.thread = SimulatedThread(end, rng, JOB_TAKES_S, lambda act: cluster.network.when_awake(self.id, act))

@@ -11,7 +11,6 @@ from runstate_cluster.runtime.interfaces import MemberList, MemberListPort, Mess
 from runstate_cluster.transport.address_book import AddressBook
 from runstate_cluster.transport.handshake import PeerInfo
 from runstate_cluster.transport.rollback_detection import PROMISES, BootHistory
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.simulation.harness.disk import Disk
 from tests.simulation.harness.network import Connection, Network
 
@@ -152,17 +151,19 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
 class SimulatedBootHistory(BootHistory):
     """The boot history of a node and its peers, stored on a `Disk`."""
 
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: Disk, feature_level: int) -> None:
         super().__init__(None, lambda: disk.term, disk.condemn)
         self._disk = disk
+        self._feature_level = feature_level
         self._seen = dict(disk.met)
 
     def info(self, node_id: str, incarnation: int) -> PeerInfo:
         """Return this node's handshake information."""
         disk, url = self._disk, f"http://{node_id}.test"
         boots = (len(disk.lives), tuple(disk.lives))
+        level = self._feature_level
         return PeerInfo(
-            1, "simulated", node_id, incarnation, 1, FEATURE_LEVEL, url, None, *boots, disk.term, "", disk.joined_index
+            1, "simulated", node_id, incarnation, 1, level, url, None, *boots, disk.term, "", disk.joined_index
         )
 
     def record_boot(self, info: PeerInfo) -> None:
