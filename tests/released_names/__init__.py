@@ -1,1 +1,1 @@
-"""The names of each baseline, in a JSON file named after its commit, and the code that lists those of this build."""
+"""The names of the last release, in `names.json`, and the code that lists those of this build."""
