@@ -196,7 +196,7 @@ class JobContext:
 
     @property
     def is_restart(self) -> bool:
-        """Whether a handler may have started this job before. Below level 4, only a failure shows that."""
+        """Whether a handler may have started this job before."""
         job = self.delivery.message
         return "redelivered" in job or "retryOf" in job or job["attempt"] > 1
 
@@ -212,12 +212,11 @@ class JobContext:
 
     def reopening_fields(self, run_id: str, key: str) -> dict[str, Any] | None:
         """Return the fields that forget a failed `once` key for a retry, or None. Each key gets them one time."""
-        job = self.delivery.message
-        is_retry = "retriedAt" in job or ("retryOf" in job and job["attempt"] == 1)  # the latter below level 4
-        if not is_retry or (run_id, key) in self._reopened:
+        retried_at = self.delivery.message.get("retriedAt")
+        if retried_at is None or (run_id, key) in self._reopened:
             return None
         self._reopened.add((run_id, key))
-        return drop_none(failedOnly=True, failedBefore=job.get("retriedAt"))
+        return {"failedOnly": True, "failedBefore": retried_at}
 
 
 def job_in(space: Space) -> JobContext | None:
@@ -226,7 +225,7 @@ def job_in(space: Space) -> JobContext | None:
     return job if job is not None and "taskId" in job.delivery.message and space.is_same(job.delivery.space) else None
 
 
-async def waiter_fields(space: Space) -> dict[str, str]:
+def waiter_fields(space: Space) -> dict[str, str]:
     """Return the field by which a job's status shows that a request of its handler waits for a limit."""
     job = job_in(space)
     return {"taskId": job.delivery.message["taskId"]} if job is not None else {}

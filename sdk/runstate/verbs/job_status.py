@@ -54,12 +54,11 @@ class JobStatus:
     delayed_until: datetime | None
     error: str | None
     event: RunEvent | None
-    # A program of an earlier release may compare a status with one that it has built without these.
-    parent_id: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
-    waits_for: WaitsFor | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
-    limited_by: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
+    parent_id: str | None = field(default=None, metadata={OMIT_NONE: True})
+    waits_for: WaitsFor | None = field(default=None, metadata={OMIT_NONE: True})
+    limited_by: str | None = field(default=None, metadata={OMIT_NONE: True})
 
-    # These two are not fields, because a status can be part of the key of a step that an earlier release has recorded.
+    # These two are not fields, because a status can be part of the key of a recorded step, which must not change.
 
     @property
     def run_id(self) -> str:
@@ -69,7 +68,7 @@ class JobStatus:
 
     @property
     def first_id(self) -> str | None:
-        """The job's ID before any retry. It is `None` if the job was last retried below feature level 4."""
+        """The job's ID before any retry. It is `None` if the cluster did not store it at the last retry."""
         first_id: str | None = self._attached("first_id")
         return first_id
 

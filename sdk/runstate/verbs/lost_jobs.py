@@ -86,7 +86,7 @@ def warn_if_late(execution: Execution) -> None:
 
 
 def refuse_wait(verb: str, message: str) -> ConfigError:
-    """Return the error for a wait without a history. Fail the agent that the caller works for, if that is known."""
+    """Return the error for a wait without a history. Fail the job that the caller works for, if that is known."""
     job = JOB.get()
     running = RUNNING.copy()
     if job is not None:

@@ -1,11 +1,12 @@
 """The rules of replay, with the cases that the TypeScript SDK is tested with."""
 
 import json
+from dataclasses import replace
 
 import httpx2
 import pytest
 
-from runstate._operations.durable.history import exceptions, store
+from runstate._operations.durable.history import exceptions, store, upcast
 from runstate._operations.durable.history.rules import History, Record, Replay
 from runstate._operations.durable.state.step_keys import step_key
 from runstate.llm.adapters.recorded_form import replayed_headers, secrets_of
@@ -109,9 +110,17 @@ def test_key_of_a_started_step_never_changes(case):
     assert step_key(case["history"], Record(case["number"], "step", 0, case["body"])) == case["key"]
 
 
-@each("formats")
-def test_format_in_which_a_history_began(case):
-    assert History(records_of(case)).first_format() == case["first"]
+@pytest.mark.parametrize("case", cases("upcast", "histories"), ids=lambda case: case["name"])
+def test_upcasts_a_history(case):
+    stored = records_of(case)
+    records, origin = upcast.read(stored, case.get("imported", ()))
+    expected = [replace(each, body=case["bodies"].get(str(each.number), each.body)) for each in stored]
+    assert list(map(vars, records)) == list(map(vars, expected))
+    assert case["origin"] == {
+        "format": origin.format,
+        "lastOldRecord": origin.last_old_record,
+        "jobIds": sorted(origin.job_ids),
+    }
 
 
 @each("credentials")

@@ -183,7 +183,7 @@ async def acquire_hold(
     request = AcquireRequest(
         label,
         "/holds",
-        body | await waiter_fields(space),
+        body | waiter_fields(space),
         "CAPACITY_UNAVAILABLE",
         _locate,
         withdraw_path="/holds/withdraw",

@@ -104,7 +104,7 @@ async def acquire_slots(
     request = AcquireRequest(
         f"pool {pool}",
         f"{path}/acquire",
-        body | await waiter_fields(space),
+        body | waiter_fields(space),
         "CAPACITY_UNAVAILABLE",
         _locate,
         list_holders,

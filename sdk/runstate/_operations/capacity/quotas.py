@@ -62,7 +62,7 @@ async def wait_and_take(space: Space, run_id: str, quota: ResourceRef, units: in
     """
     path, label, time = f"{await quota.path(space)}/wait", f"{noun} {quota}", asyncio.get_running_loop().time
     body = drop_none(scopeId=run_id, holder=space.session.holder, units=units, key=quota.key)
-    body |= await waiter_fields(space)
+    body |= waiter_fields(space)
     until = time() + timeout_ms / 1000
     # If a client or the server cancels the waiter, joining again shows whether the run has ended or the request exceeds
     # the quota's limit.

@@ -18,7 +18,6 @@ from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.content import shorten
 from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.other_jobs.recorded_results import RecordedResults
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.state.step_keys import key_fields, step_key
 from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
@@ -123,7 +122,7 @@ async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Rec
         return await _end(call, start, {"value": "null"}), None
     key = step_key(call.store.id, start)
     for tries in itertools.count(1):
-        routine = Routine(call.execution, RecordedResults, call.routine, start.number, step.name, key, call.abandoned)
+        routine = Routine(call.execution, call.routine, start.number, step.name, key, call.abandoned)
         inner = DurableCall(routine, blocking=call.blocking)
         try:
             value = await run_function(inner, lambda: step.function(key))

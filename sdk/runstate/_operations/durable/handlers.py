@@ -13,7 +13,6 @@ from runstate._operations.durable.engine import early_errors
 from runstate._operations.durable.engine.calls import DurableCall, Interrupted
 from runstate._operations.durable.history.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.other_jobs.recorded_results import RecordedResults
 from runstate._operations.durable.state import restarts
 from runstate._operations.durable.state.attempt_end import HandlerEnd, Phase
 from runstate._operations.durable.state.identity import next_try, report_try
@@ -29,7 +28,7 @@ T = TypeVar("T")
 
 async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]], *, blocking: bool) -> T:
     """Run a handler from its first line. Return its result, or raise what the attempt ends with."""
-    call = DurableCall(Routine(execution, RecordedResults), blocking=blocking)
+    call = DurableCall(Routine(execution), blocking=blocking)
     work = run_function(call, handler)
     RUNNING.add(execution)
     execution.job.resources.clear()  # a pause releases those of the queue

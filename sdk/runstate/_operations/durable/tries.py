@@ -8,10 +8,11 @@ from typing import TypeVar
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.engine import gate, passing_errors, turns
+from runstate._operations.durable.engine import early_errors, gate, passing_errors, turns
 from runstate._operations.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
 from runstate._operations.durable.history.content import failure_text, shorten
 from runstate._operations.durable.history.rules import HANDLER
+from runstate._operations.durable.state import polls
 from runstate._operations.durable.state.routines import OTHER_JOBS, Execution, Routine, current_runner
 from runstate._runtime.reporting import report
 from runstate.errors import RunstateError
@@ -46,6 +47,7 @@ async def run_function(call: DurableCall, function: Callable[[], Awaitable[T]]) 
             _raise_if_model_has_failed(routine)
     except Exception as error:
         _note_raised(routine, error)
+        _undo_polls_after_early_error(routine)
         raise
     return value
 
@@ -80,6 +82,17 @@ def _note_raised(routine: Routine, error: Exception) -> None:
             routine.forget_job_waits()
 
 
+def _undo_polls_after_early_error(routine: Routine) -> None:
+    """A late ending may be the cause of the error, which must then be neither recorded nor counted."""
+    execution = routine.execution
+    if routine.is_unwinding or early_errors.find_unread(routine) is None:
+        return
+    with execution.store.lock:
+        ending = polls.undo(execution.store, routine.numbers)
+    if ending is not None:
+        execution.end.stop(ending)
+
+
 def after_error(routine: Routine, error: BaseException) -> bool:
     """Note what the next pass through a routine that has raised may find out again.
 
@@ -89,9 +102,12 @@ def after_error(routine: Routine, error: BaseException) -> bool:
     if execution.check is not None:
         return False
     is_refusal = ends_attempt(error) and not isinstance(error, RetryLater)
+    is_early = early_errors.find_unread(routine) is not None
     try:
         with execution.store.lock:
-            routine.results.after_error(error, is_refusal=is_refusal)
+            routine.results.after_error(error, is_refusal=is_refusal, is_early=is_early)
+            if isinstance(error, RetryLater) and not is_early:
+                polls.begin(execution.store, routine.numbers)
             if not ends_attempt(error):
                 passing_errors.doubt(routine, error)
     except RunstateError as full:

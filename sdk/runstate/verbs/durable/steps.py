@@ -95,7 +95,7 @@ def step(
         attempts: How often to try a call before its error is recorded, from 1 to 100.
         backoff: The delay between those tries, as a `Backoff` or as the first delay. Defaults to 1 second.
         stream: Pass `False` to keep its model calls, its `part` blocks and the jobs that it sends out of every stream,
-            at any depth. Their questions remain. Sending a job then requires feature level 8.
+            at any depth. Their questions remain.
 
     Raises:
         ConfigError: An argument is invalid, or `function` is a generator function.

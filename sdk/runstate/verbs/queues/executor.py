@@ -28,7 +28,7 @@ class _ContextExecutor(ThreadPoolExecutor):
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         routine = ROUTINE.get()
         call: Callable[[], T] = partial(function, *args, **kwargs)
-        # An older history has no records of such calls, so its replay would diverge at them.
+        # The replay of a history without records of such calls would diverge at them.
         if routine is not None and not routine.execution.store.origin.lacks_executor_calls:
             call = partial(copy_context().run, call)
         try:
@@ -43,7 +43,7 @@ class _ContextExecutor(ThreadPoolExecutor):
 def hook_thread_pools() -> None:
     """Make every `ThreadPoolExecutor` pass on the context of a job whose queue has `thread_pools`.
 
-    The work of any other durable job only learns who has submitted it, so that a refused wait can fail an agent.
+    The work of any other durable job only learns who has submitted it, so that a refused wait can fail it.
 
     A framework's own pool is out of the program's reach, so this patches the class, once. `threading.Thread` stays as
     it is, because a long-lived thread would keep the job that happened to start it.

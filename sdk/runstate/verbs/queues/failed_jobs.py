@@ -15,7 +15,7 @@ PAGE_SIZE = 50  # also the number of concurrent reads
 
 async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Task]:
     """Return the failed tasks that have not been retried, with their inputs and tracebacks."""
-    query = {**await _filter(space, locate, tag, "listing failed jobs"), "limit": PAGE_SIZE}
+    query = {**await _filter(locate, tag), "limit": PAGE_SIZE}
     tasks: list[Task] = []
     while True:
         page = (await space.request("GET", "/failed-tasks", query=query)).body
@@ -28,7 +28,7 @@ async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Tas
 
 async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_agents: bool) -> int:
     """Retry every failed task that can be retried, and return their number."""
-    body = await _filter(space, locate, tag, "retrying failed jobs")
+    body = await _filter(locate, tag)
     if skip_sub_agents:
         body["skipSubAgents"] = True
     retried, cursor = 0, None
@@ -39,7 +39,7 @@ async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_a
             return retried
 
 
-async def _filter(space: Space, locate: Locate, tag: str | None, action: str) -> dict[str, Any]:
+async def _filter(locate: Locate, tag: str | None) -> dict[str, Any]:
     if tag is not None and not (isinstance(tag, str) and "=" in tag):
         raise ConfigError(f"tag: must have the form 'name=value', such as 'customer=acme', not {tag!r:.80}")
     address = await locate()

@@ -30,7 +30,7 @@ async def open_bills(
     for each in required:
         if each["name"] != own:
             budget = await get_by_name(space, "budgets", each["name"])
-            amount = money.parse(money.with_exact(each, budget["scale"])["reserve"], "reserve")
+            amount = money.required_reserve(each, budget["scale"])
             charges.append((Charge(space, budget, run_of(budget), held), amount))
     if own is not None:
         admitted = len(charges) < len(required)
@@ -41,7 +41,7 @@ async def open_bills(
 
 async def _budget_requirements(space: Space, task: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the job's budget requirements, as its producer or its queue declared them."""
-    if "requirements" not in task:  # feature level 1
+    if "requirements" not in task:  # only `admit-many` returns them
         task = (await space.request("GET", f"/tasks/{task['taskId']}")).body
     if "requirements" not in task:
         task = (await space.request("GET", f"/mailboxes/{task['mailboxId']}")).body

@@ -109,7 +109,5 @@ class JobOptions:
 
     def name_in_log(self, job: Job) -> str:
         """Return a job's label, or its key if the label may be a preview of an input that `label` should hide."""
-        may_be_preview = (
-            "originId" not in job or OPTIONS["label"].is_missing(job) or payloads.is_reference(job["payload"])
-        )
+        may_be_preview = OPTIONS["label"].is_missing(job) or payloads.is_reference(job["payload"])
         return str(job["taskKey"] if self.label is not None and may_be_preview else job.get("label", job["taskKey"]))

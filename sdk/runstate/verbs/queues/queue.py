@@ -93,6 +93,7 @@ class Settings:
 
     `attempts`, `lease_seconds` and `outage_grace` are None if this definition does not declare them, and
     `durable` unless the queue is durable. `define_hook` returns the queue of a failure hook, in the same client.
+    `is_agent` selects the defaults of `agent` for `attempts` and `outage_grace`, which only a worker can apply.
     """
 
     requirements: JobRequirements
@@ -105,7 +106,7 @@ class Settings:
     fail_at_cap: bool | None
     outage_grace: float | None
     define_hook: Callable[[HookOf, Mapping[str, Any]], Queue[Any, Any]]
-    is_agent: bool = False  # which only changes defaults
+    is_agent: bool = False
 
 
 @dataclass(frozen=True)
@@ -179,7 +180,7 @@ class Queue(Generic[I, R]):
             StoppedError: The run has ended.
         """
         order = _parse_order(priority, delay)
-        task = self._agent_task(input) or self.task(input)
+        task = self._durable_task(input) or self.task(input)
         with (run := self._sender()).monitor():
             failed = set[str]()
             job_id, queue_id = self._sending(run, task, order, failed).send()
@@ -188,7 +189,7 @@ class Queue(Generic[I, R]):
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
         order = _parse_order(priority, delay)
-        task = self._agent_task(input) or await self._atask(input)
+        task = self._durable_task(input) or await self._atask(input)
         with (run := self._sender()).monitor():
             failed = set[str]()
             job_id, queue_id = await self._sending(run, task, order, failed).asend()
@@ -407,10 +408,11 @@ class Queue(Generic[I, R]):
 
         Returns:
             The accepted results in input order. Without `return_exceptions`, failed jobs and rejected results are
-                omitted, so the list can be shorter than `inputs`. An agent omits them only with `need` or `accept`.
+                omitted, so the list can be shorter than `inputs`. A durable queue omits them only with `need` or
+                `accept`.
 
         Raises:
-            TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`, or this queue is an agent
+            TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`, or this queue is durable
                 and a job has failed. In a job with `fail_at_cap=True`, also instead of omitting a job that a budget has
                 refused.
             TimeoutError: There were not enough results within `timeout`.
@@ -459,7 +461,7 @@ class Queue(Generic[I, R]):
             return []
         order = drop_none(priority=_parse_order(priority, None)[0] or None)
         seconds = parse_timeout(timeout)
-        tasks = [(self._agent_task(input) or await self._atask(input)) | order for input in given]
+        tasks = [(self._durable_task(input) or await self._atask(input)) | order for input in given]
         has_callbacks = accept is not None or bool(progress)
         on_failure: OnFailure = "omit"
         if need is OMITTED and accept is None:
@@ -532,8 +534,8 @@ class Queue(Generic[I, R]):
         key, data = self._encode(input)
         return self._fields(input, key, data, await payloads.apack(self._store, data, "the input"))
 
-    def _agent_task(self, input: I) -> dict[str, Any] | None:
-        """Like `task`, if an agent sends the job. Its step writes a large input, so that a replay does not."""
+    def _durable_task(self, input: I) -> dict[str, Any] | None:
+        """Like `task`, if a durable job sends it. Its step writes a large input, so that a replay does not."""
         if ROUTINE.get() is None:
             return None
         key, data = self._encode(input)

@@ -70,7 +70,7 @@ class ReplayReport:
     diverged: list[ReplayProblem] = field(default_factory=list)
     unchecked: list[ReplayProblem] = field(default_factory=list)
     versions: dict[str, dict[int, int]] = field(default_factory=dict)
-    builds: dict[str, int] = field(default_factory=dict, compare=False)
+    builds: dict[str, int] = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:

@@ -59,9 +59,7 @@ class Backoff:
 
 def delay_fields(seconds: float) -> dict[str, int]:
     """Return the request field for a delay."""
-    if seconds % 1:
-        return {"delayMs": math.ceil(seconds * 1000)}
-    return {"delaySeconds": math.ceil(seconds)}
+    return {"delayMs": math.ceil(seconds * 1000)}
 
 
 DEFAULT_BACKOFF = Backoff()

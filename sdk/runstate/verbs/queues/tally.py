@@ -13,7 +13,7 @@ from runstate.errors import ConfigError, TaskFailedError
 
 Need = int | Literal["all"]
 Progress = Callable[[int, int], object] | bool | None
-# What a call that waits for all jobs does about a failed one. Only an agent's raises by default.
+# What a call that waits for all jobs does about a failed one. Only that of a durable queue raises by default.
 OnFailure = Literal["raise", "omit by default", "omit"]
 
 _BAR_WIDTH = 30  # characters
@@ -121,7 +121,7 @@ class Tally:
         if errors and self.need is None:
             remedy = "Pass return_exceptions=True to get one item for each input"
             if self._on_failure == "omit by default":
-                remedy += ", or define the queue with `runstate.agent` to raise instead"
+                remedy += ", or make the queue durable to raise instead"
             report(
                 f"gather: {len(errors)} of {self._total} inputs failed and have no item in the result. {remedy}. "
                 f"The first error: {errors[0]}"

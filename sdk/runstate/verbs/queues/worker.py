@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from runstate._operations.consuming.consumer import CANCELLED, RUN_ENDED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
-from runstate._operations.durable.history import store
+from runstate._operations.durable.history.rules import FORMAT
 from runstate._operations.job_context import JobContext
 from runstate._runtime.loop import running_loop
 from runstate._runtime.reporting import report
@@ -116,7 +116,7 @@ class _QueueConsumer(Consumer):
             return source
         if self._queue.settings.is_agent and self._queue.settings.attempts is None:
             await declare_agent_attempts(space, self._queue.name)
-        return replace(source, build=space.session.config.build, history_format=store.FORMAT)
+        return replace(source, build=space.session.config.build, history_format=FORMAT)
 
     def _outage_grace(self, space: Space) -> float | None:
         """An agent starts no step or model call without the cluster, so it does little harm beside a successor."""

@@ -17,7 +17,6 @@ from runstate_api.testing.replica import NODE, Clocks
 from runstate_api.testing.server import MemoryServer
 from runstate_cluster.backup.create import back_up_machine
 from runstate_cluster.backup.format import Reader
-from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from runstate_statemachine.store.snapshot import Loader
 from tests.sdk.durable.released.calls import model_calls
 
@@ -88,7 +87,7 @@ def resume(folder, worker, stored):
 
     async def finish():
         server = _restore((folder / f"{worker}.backup").read_bytes())
-        _raise_level(server, 8)  # as the upgrade requires
+        server.replica.raise_level()
         return await _run(server, stored["space"], folder, worker, "resume", stored["parked"]["jobs"])
 
     return asyncio.run(finish())
@@ -136,14 +135,6 @@ def _restore(backup):
     server.replica.clocks = _BackupClocks(reader.head)
     server.advance(DOWNTIME_MS)
     return server
-
-
-def _raise_level(server, level):
-    arguments = json.dumps({"featureLevel": level, "spoken": {NODE: level}}).encode()
-    (outcome,) = server.replica.append(
-        [encode_operation("cluster.raise-feature-level", "", OPERATOR, 0, None, arguments)]
-    )
-    assert outcome.status == 200, outcome
 
 
 async def _run(server, space, folder, worker, phase, jobs=None):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state import polls
 from runstate._operations.durable.state.builds import other_builds
 from runstate._operations.durable.state.restarts import Restart
 from runstate._operations.durable.warnings.divergence import (
@@ -37,6 +38,8 @@ def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) ->
     """Return what the attempt ends with. Hold the store's lock."""
     routine = call.routine
     store = call.store
+    if (ending := polls.undo(store, routine.numbers)) is not None:
+        return ending
     if doubted := routine.replay.doubted:
         try:
             note = drop_none(keeps=[each.number for each in doubted], build=store.history.build)

@@ -55,7 +55,7 @@ def describe(error: BaseException, secrets: Iterable[str] = ()) -> dict[str, Any
         "args": list(args) if all(map(_is_json, args)) else [text],
         "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
     }
-    # JSON has no tuples, so these are Python literals. An older worker ignores the field, and loses only them.
+    # JSON has no tuples, so these are Python literals.
     literals = {
         name: repr(_redact_strings(value, secrets))
         for name, value in {**vars(error), "args": list(args)}.items()

@@ -14,9 +14,10 @@ from typing import Any, Literal
 
 Kind = Literal["model", "step", "wait", "outcome", "note"]
 
+FORMAT = 6  # in which every history is written. A worker skips the jobs whose histories have a later one.
 HANDLER = 0
 STARTS = ("step", "wait")
-# The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
+# The fields of a conversation's hashes, and of their notes. A new hash gets new fields, because the stored ones stay.
 CONVERSATIONS = {"conversation": "ambiguous", "conversation2": "ambiguous2"}
 _NUMBERS = 1_000_000  # exceeds the number of any record
 _BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so a retry must discard it
@@ -141,10 +142,6 @@ class History:
                 yield record.number
                 yield from self.open_steps(record.number)
 
-    def first_call(self) -> Record | None:
-        """Return the handler's first start or model call."""
-        return next((each for each in self.records_in(HANDLER) if "key" in each.body), None)
-
     def newest_call(self) -> Record | None:
         """Return the newest start or model call of any routine."""
         return self._newest_with("key")
@@ -158,6 +155,10 @@ class History:
 
     def _all(self) -> Iterator[Record]:
         return (each for routine in self._routines.values() for each in routine.values())
+
+    def last_receipt(self) -> int:
+        """Return the number of the newest outcome that has received a message, or 0."""
+        return max((each.number for each in self._all() if each.receives), default=0)
 
     def has_advanced_since(self, number: int) -> bool:
         """Return whether a later record is a call or an outcome, or moves the job to another version."""
@@ -375,6 +376,11 @@ class Replay:
     def due_after(self, number: int) -> Record | None:
         """Return the first record after a number that has yet to be returned."""
         return next((each for each in self._due.values() if each.number > number), None)
+
+    def due_call_before(self, record: Record) -> Record | None:
+        """Return the first start or model call that has yet to be returned, if it precedes a record."""
+        call = next((each for each in self._due.values() if "key" in each.body), None)
+        return call if call is not None and call.place < record.place else None
 
     def due_notes(self) -> list[Record]:
         return [each for each in self._due.values() if each.kind == "note"]

@@ -22,7 +22,7 @@ from typing import Any
 
 from runstate import _native
 from runstate._operations.durable.history import upcast
-from runstate._operations.durable.history.rules import HANDLER, STARTS, History, Kind, Record
+from runstate._operations.durable.history.rules import FORMAT, HANDLER, STARTS, History, Kind, Record
 from runstate._operations.job_context import JobContext
 from runstate._operations.streams.job_streams import JobStream
 from runstate._runtime import clock
@@ -38,7 +38,6 @@ from runstate.errors import InternalError, LeaseLostError, NonRetryableError, Ru
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
 
-FORMAT = 6  # of a history that has been upcast, which a worker of 0.6.0 would misread. Any other has format 5.
 RECORDS_MAX = 10_000  # these six are the cluster's limits
 BYTES_MAX = 16 << 20
 PART_CHARACTERS = 60_000
@@ -86,7 +85,7 @@ class Store:
     Attributes:
         id: The history's ID, which retries of the job share.
         history: The records, including those that are still being written.
-        origin: What its first worker did not record.
+        origin: The format in which it began, and what it therefore lacks.
         imported: The numbers of the records that were appended before an import.
         children: The endings of other jobs, by their IDs. An import changes the IDs, so it leaves none.
         is_resumed: Whether an earlier attempt has left records.
@@ -161,7 +160,7 @@ class Store:
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
                 records.append(_record(row, body, parts))
-            records, self.origin = upcast.read(records, self.imported, is_half_full=self.is_half_full)
+            records, self.origin = upcast.read(records, self.imported)
             for record in records:
                 self._add(record)
             if start_notes := self.history.notes_in(HANDLER, "startedAt"):
@@ -295,13 +294,12 @@ class Store:
         self, kind: Kind, parent: int, body: Fields, name: str = "", companion: Companion | None = None, **fields: Any
     ) -> tuple[Record, Flag]:
         """Add a record, and return it with the flag of its write and its companion. Raises NonRetryableError."""
-        if "key" in body:  # every call repeats these, or a discard could lose them
+        body = {**body, "beganIn": self.origin.format}  # every record repeats it, or a discard could lose it
+        if "key" in body:  # likewise
             facts = drop_none(
                 job=self.job_id,
                 version=self.version if self.version > 1 else None,
                 worker=None if self._worker_version == self.version else self._worker_version,
-                firstFormat=self.origin.format,
-                agent=True,
                 build=self.history.build,
             )
             body = {**body, **facts}
@@ -427,8 +425,7 @@ class Store:
         """Send changes to the history with the stream's pieces. If those are too many, the first go ahead alone."""
         delivery = self._job.delivery
         post = partial(delivery.space.request, "POST", f"/messages/{delivery.message['id']}/steps")
-        needed = FORMAT if self.origin.lacks_results else upcast.FORMAT
-        body = {**delivery.lease.body, "format": needed, **drop_none(keepMs=self.keep_ms)}
+        body = {**delivery.lease.body, "format": FORMAT, **drop_none(keepMs=self.keep_ms)}
         if self.stream is None:
             await with_retries(partial(post, {**body, **changes}))
             return

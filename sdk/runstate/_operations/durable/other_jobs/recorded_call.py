@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from runstate._operations.consuming.verdicts import classify
@@ -15,10 +15,13 @@ from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.rules import Record, timeouts_of
 from runstate._operations.durable.other_jobs import children, job_waits
 from runstate._operations.durable.other_jobs.children import Child, Task, is_unfinished
-from runstate._operations.durable.other_jobs.recorded_results import RecordedResults, has_succeeded
+from runstate._operations.durable.state import polls
+from runstate._operations.durable.state.gaps import Contender
 from runstate._operations.durable.state.line import Place
+from runstate._operations.durable.state.recorded_results import has_succeeded
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime import clock
+from runstate._runtime.reporting import report_once
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 from runstate.signals import AnyOf, Flag, call_in
 
@@ -31,7 +34,6 @@ class RecordedCall:
     """It counts as busy except in its long poll, which would hold up a `receive`."""
 
     def __init__(self, call: DurableCall, child: Child, seconds: float) -> None:
-        assert isinstance(call.routine.results, RecordedResults)
         call.made = Made("result", child.id)
         self._call = call
         self._child = child
@@ -43,6 +45,7 @@ class RecordedCall:
         self._answered = Flag()
         self._answer: Record | None = None
         self._place: Place | None = None
+        self._contender: Contender | None = None
         with self._store.lock:
             origin = self._store.origin
             by_id = next((each for each in (child.latest_id, child.id) if each in origin.job_ids), None)
@@ -60,9 +63,10 @@ class RecordedCall:
             give_up = results.find_miss(self._name, self._number)
         try:
             if timeout is not None:
+                late = await self._find_late_ending(timeout)
                 await self._take_turn(timeout)
-                return None
-            if give_up is not None:
+                return None if late is None else self._return(late, await self._task_of(late))
+            if give_up is not None and await self._find_late_ending(give_up) is None:
                 with self._routine.busy_with():
                     await turns.outlast(self._call, give_up.body["misses"][self._name][2])
             while (ending := self._find_ending()) is not None:
@@ -103,17 +107,35 @@ class RecordedCall:
         with self._store.lock:
             if has_succeeded(ending) or self._results.is_handled(ending):
                 return True
-        try:
-            with self._routine.busy_with():
-                task = await self._call.run(self._child.read(math.inf))
-        except NotFoundError:
-            task = None
-        except RunstateError as error:  # the first run met none here, so the handler must not get it
-            raise self._call.interrupt(error) from None
+        task = await self._read_again()
         with self._store.lock:
             if task is not None and task["id"] != ending.body.get("task", {}).get("id"):
                 self._results.forget(ending)
+                self._routine.note_returned(ending)
             return self._results.is_valid(ending)
+
+    async def _find_late_ending(self, miss: Record) -> Record | None:
+        """Return the ending that replaces a miss, because the routine polls the job."""
+        with self._store.lock:
+            late = self._results.find_late_ending(self._name, self._number)
+            if late is not None or self._call.execution.check is not None or not polls.is_polled(self._store, miss):
+                return late
+        task = await self._read_again()
+        with self._writing():
+            if task is None or is_unfinished(task) or not polls.is_polled(self._store, miss):
+                return None
+            fields = children.ending_fields(self._store, self._child.id, task)
+            return self._results.record_late_ending(self._name, self._number, fields)
+
+    async def _read_again(self) -> Task | None:
+        """Return the present state of a job that has a note, or None if it has been deleted."""
+        try:
+            with self._routine.busy_with():
+                return await self._call.run(self._child.read(math.inf))
+        except NotFoundError:
+            return None
+        except RunstateError as error:  # the first run met none here, so the handler must not get it
+            raise self._call.interrupt(error) from None
 
     async def _replay(self, ending: Record) -> Task:
         if "error" in ending.body:
@@ -134,17 +156,43 @@ class RecordedCall:
             raise
         task = await children.task_of(self._call, child, ending)
         await children.load_result(self._call, child, task)
-        if ending.number not in self._store.imported:
-            return task
-        return {**task, "id": child.id, "mailboxId": child.queue_id or task.get("mailboxId")}
+        return self._with_new_ids(task) if ending.number in self._store.imported else task
+
+    def _with_new_ids(self, task: Task) -> Task:
+        """Return a task from before an import with the IDs that it has now."""
+        return {**task, "id": self._child.id, "mailboxId": self._child.queue_id or task.get("mailboxId")}
 
     async def _take_turn(self, note: Record) -> Record:
         with self._routine.busy_with():
-            await turns.take_turn(self._call, note)
+            if "unplaced" in note.body:
+                await self._take_unrecorded_turn(note)
+            else:
+                await turns.take_turn(self._call, note)
             with self._writing():
-                note = self._results.note_returned(note)
+                is_out_of_turn = self._results.is_out_of_turn(note)
+                self._routine.note_returned(note)
+                if is_out_of_turn:
+                    note = self._move_here(note)
         await turns.stop_at_last_result(self._call)
         return note
+
+    def _move_here(self, note: Record) -> Record:
+        """The copy of a note no longer counts as imported, so it must have the present IDs."""
+        if "task" not in note.body or note.number not in self._store.imported:
+            return self._results.move_here(note)
+        return self._results.move_here(note, child=self._child.id, task=self._with_new_ids(note.body["task"]))
+
+    async def _take_unrecorded_turn(self, note: Record) -> None:
+        """Like `turns.take_turn`, for an upcast note that the calls before it may depend on."""
+        with self._store.lock:
+            turn = self._routine.replay.due_call_before(note) or note
+        await turns.wait_for_turn(self._call, turn)
+        with self._contending():
+            self._rank(note=note.number)
+            if self._loop is not None:
+                await asyncio.sleep(0)  # for the waits whose tasks were created together with this one
+            await self._let_earlier_outcomes_pass()
+            await self._call.hand_over()
 
     def _return(self, ending: Record, task: Task) -> Task:
         with self._store.lock:
@@ -163,10 +211,12 @@ class RecordedCall:
                 gate.refuse_if_ended(call)
                 if call.execution.check is not None:
                     await turns.stop_checking(call)
-            found = await self._look_up()
-            with self._routine.busy_with():
-                await self._let_replayed_outcomes_pass()
-                return await self._record(found)
+            with self._contending() if self._results.gaps.exist else nullcontext():
+                found = await self._look_up()
+                with self._routine.busy_with():
+                    self._rank(ended_at=found.get("endedAt", "") if isinstance(found, Mapping) else "")
+                    await self._let_earlier_outcomes_pass()
+                    return await self._record(found)
         finally:
             with self._store.lock:
                 if self._take_answer in (pending := self._results.pending.get(self._name, [])):
@@ -215,6 +265,7 @@ class RecordedCall:
                 task = await call.run(self._unless_answered(lambda: child.read(self._seconds)))
                 if is_unfinished(task):
                     wait.targets = [{"taskId": task["id"]}]
+                    self._stop_contending()
             if is_unfinished(task):
                 task = await call.run(self._unless_answered(lambda: child.poll(job_waits.seconds_left(wait), wait)))
         return None if is_unfinished(task) or job_waits.is_late(wait, task) else task
@@ -232,13 +283,17 @@ class RecordedCall:
         finally:
             remove()
 
-    async def _let_replayed_outcomes_pass(self) -> None:
+    async def _let_earlier_outcomes_pass(self) -> None:
         """During a replay, a new note is placed before the awaited record. So that must not be ahead in the line."""
         routine = self._routine
-        while self._loop is not None and routine.replay.awaited is not None and not routine.is_closed:
-            if self._answer is not None or (last := routine.line.last(self._loop)) is None:
+        while routine.replay.awaited is not None and not routine.is_closed and self._answer is None:
+            ahead = None if self._loop is None else routine.line.last(self._loop)
+            if ahead is None and self._contender is not None:
+                with self._store.lock:
+                    ahead = self._results.gaps.ahead_of(self._contender)
+            if ahead is None:
                 return
-            await self._call.wait(AnyOf([last, self._answered]))
+            await self._call.wait(AnyOf([ahead, self._answered]))
 
     async def _record(self, found: Task | RunstateError | None) -> Task | None:
         """Record what the call has found, and return it. The next record is written later, so it need not wait."""
@@ -268,6 +323,42 @@ class RecordedCall:
             results.record_error(self._name, self._number, exceptions.describe(found))
         else:
             results.record_ending(self._name, children.ending_fields(self._store, self._child.id, found))
+
+    # ------------------------------------------------------------------ races that an upcast history has not recorded
+
+    @contextmanager
+    def _contending(self) -> Iterator[None]:
+        """Hold up the parallel waits that have no recorded turn, unless they are known to come first."""
+        with self._store.lock:
+            if self._routine.has_branches:
+                self._contender = self._results.gaps.enter(self._name)
+        try:
+            yield
+        finally:
+            self._stop_contending()
+
+    def _stop_contending(self) -> None:
+        with self._store.lock:
+            if self._contender is not None:
+                self._results.gaps.leave(self._contender)
+            self._contender = None
+
+    def _rank(self, *, ended_at: str = "", note: int = 0) -> None:
+        if (contender := self._contender) is None:
+            return
+        execution = self._call.execution
+        with self._store.lock:
+            contender.ended_at = ended_at
+            contender.note = note
+            contender.ranked.set()
+            is_guess = self._results.gaps.is_guess(contender)
+        if is_guess:
+            report_once(
+                f"job {execution.task_id} began under an SDK that did not record which of the jobs that it waited for "
+                "ended first. It now gets their results in the order in which they ended, which can differ from its "
+                f"first run. If they raced, check its outcome with `runstate explain {execution.task_id} --content`.",
+                ("unrecorded race", execution.job.delivery.queue_id),
+            )
 
     @contextmanager
     def _writing(self) -> Iterator[None]:

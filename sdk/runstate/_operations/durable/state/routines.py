@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 from weakref import WeakSet
 
 from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
@@ -23,6 +23,7 @@ from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.state.attempt_end import AttemptEnd, Pause
 from runstate._operations.durable.state.give_ups import GiveUps
 from runstate._operations.durable.state.line import Line
+from runstate._operations.durable.state.recorded_results import RecordedResults
 from runstate._operations.durable.warnings.dates import DateWatch
 from runstate._operations.durable.warnings.divergence import Unmatched
 from runstate._operations.durable.warnings.tools import ToolWatch
@@ -129,14 +130,6 @@ class Busy:
 
     name: str
     is_paid: bool
-
-
-class Results(Protocol):
-    """What one pass through a routine knows of other jobs. Hold the store's lock."""
-
-    def note_sent(self, job_id: str, outcome: Record) -> None: ...
-    def write(self) -> None: ...
-    def after_error(self, error: BaseException, *, is_refusal: bool) -> None: ...
 
 
 class Execution:
@@ -262,7 +255,6 @@ class Routine:
     def __init__(
         self,
         execution: Execution,
-        open_results: Callable[[Routine], Results],
         parent: Routine | None = None,
         number: int = HANDLER,
         name: str = "",
@@ -276,9 +268,12 @@ class Routine:
         self.key = key
         self.abandoned = Flag() if abandoned is None else abandoned
         with store.lock:
-            self.results = open_results(self)
             self.give_ups = GiveUps(store, number)
             self.replay = Replay(store.history, number)
+            enclosing = None if parent is None else parent.results
+            self.results: RecordedResults = RecordedResults(
+                store, number, self.replay, enclosing, lambda: self.has_branches
+            )
             execution.replays[number] = self.replay
         self.line = Line()
         self.ending: Ending | None = None
@@ -309,6 +304,11 @@ class Routine:
         yield self
         if self._parent is not None:
             yield from self._parent.lineage()
+
+    @property
+    def numbers(self) -> list[int]:
+        """The numbers of this routine and of those that enclose it."""
+        return [each.number for each in self.lineage()]
 
     @property
     def has_raised(self) -> bool:

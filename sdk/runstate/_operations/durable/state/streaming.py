@@ -26,7 +26,7 @@ async def resume(execution: Execution) -> None:
     store = execution.store
     if store.stream is None:
         return
-    pieces = await _read_own(execution, store.stream)  # a job that a shutdown has returned looks like a new one
+    pieces = await _read_own(execution)  # a job that a shutdown has returned looks like a new one
     with store.lock:
         recorded = {each.body["streamPart"]: each.failed for each in store.history.records_with("streamPart")}
         routines = {HANDLER, *(record.number for record in store.history.records_with("key"))}
@@ -35,11 +35,10 @@ async def resume(execution: Execution) -> None:
         store.stream.outbox.open()
 
 
-async def _read_own(execution: Execution, stream: JobStream) -> list[Mapping[str, Any]]:
+async def _read_own(execution: Execution) -> list[Mapping[str, Any]]:
     """Return the job's own pieces. An imported job has none, and its page has an error instead."""
     delivery = execution.job.delivery
-    position = {"taskId": delivery.message["taskId"], "own": True}
-    position["include"] = ["reasoning", "tools", "ends"]
+    position = {"taskId": delivery.message["taskId"], "own": True, "include": ["reasoning", "tools", "ends"]}
     pieces: list[Mapping[str, Any]] = []
     while True:
         read = partial(delivery.space.request, "POST", "/streams/read", {"streams": [position]}, read_only=True)

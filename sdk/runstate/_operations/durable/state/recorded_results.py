@@ -6,6 +6,7 @@ that a timer of its caller has cancelled. Hold the store's lock.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -13,9 +14,9 @@ from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import failed_job_ids
-from runstate._operations.durable.engine.early_errors import find_unread
-from runstate._operations.durable.history.rules import Record, timeouts_of
-from runstate._operations.durable.state.routines import Routine
+from runstate._operations.durable.history.rules import Record, Replay, timeouts_of
+from runstate._operations.durable.history.store import Store
+from runstate._operations.durable.state.gaps import Gaps
 
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
 
@@ -50,26 +51,37 @@ class RecordedResults:
         pending: By job, what answers each wait that has no ending yet.
         returned: The endings that have reached a caller.
         failures: Those of failed jobs, by the ID that their caller got.
+        gaps: The waits that an upcast history lacks.
     """
 
-    def __init__(self, routine: Routine) -> None:
+    def __init__(
+        self,
+        store: Store,
+        routine: int,
+        replay: Replay,
+        parent: RecordedResults | None,
+        has_branches: Callable[[], bool],
+    ) -> None:
+        """`parent` has the notes of the routine around this one."""
         self.pending: defaultdict[str, list[Callable[[Record], None]]] = defaultdict(list)
         self.returned: set[Record] = set()
         self.failures: defaultdict[str, list[Record]] = defaultdict(list)
+        self.gaps = Gaps(store, routine, replay)
+        self._store = store
         self._routine = routine
-        self._store = routine.execution.store
+        self._replay = replay
+        self._parent = parent
+        self._has_branches = has_branches
         self._calls = Counter[str]()
         self._sent: dict[str, Record] = {}
         self._endings: defaultdict[str, list[Record]] = defaultdict(list)
         self._misses: defaultdict[str, list[Record]] = defaultdict(list)
         self._unwritten: dict[str, _Misses] = {}
-        valid = self._store.history.valid_in(routine.number)
+        valid = store.history.valid_in(routine)
         for note in valid:
             self._index(note)
-        endings = self._store.history.notes_in(routine.number, "awaits")
+        endings = store.history.notes_in(routine, "awaits")
         self._void = {note.body["awaits"]: note for note in set(endings).difference(valid)}
-        self._has_gaps = self._store.origin.lacks_results and not any("upcast" in note.body for note in valid)
-        self._not_before = {name: at for note in valid for name, at in note.body.get("notBefore", {}).items()}
 
     def _index(self, note: Record) -> None:
         if "awaits" in note.body:
@@ -82,15 +94,12 @@ class RecordedResults:
     def note_sent(self, job_id: str, outcome: Record) -> None:
         self._sent.setdefault(job_id, outcome)
 
-    def name_of(self, job_id: str) -> str:
+    def name_of(self, job_id: str, before: float = math.inf) -> str:
         """Return the name of a job in the notes. An import changes its ID, but not the step that has sent it."""
-        began_at = float("inf")
-        for routine in self._routine.lineage():
-            assert isinstance(routine.results, RecordedResults)
-            if (outcome := routine.results._sent.get(job_id)) is not None and outcome.number < began_at:
-                return f"step {outcome.ends}"
-            began_at = routine.number  # what an enclosing routine has sent since then depends on timing
-        return job_id
+        if (outcome := self._sent.get(job_id)) is not None and outcome.number < before:
+            return f"step {outcome.ends}"
+        # What an enclosing routine has sent since this one began depends on timing.
+        return job_id if self._parent is None else self._parent.name_of(job_id, self._routine)
 
     def count(self, name: str) -> int:
         """Return the number of a wait that begins now."""
@@ -107,25 +116,29 @@ class RecordedResults:
     def find_ending(self, name: str, call: int) -> Record | None:
         """Return the ending that has answered a wait. A success also answers all later ones."""
         for note in self._endings.get(name, ()):
-            if "answersUntil" in note.body:  # a failure from `upcast`, whose calls were not counted
-                if self._routine.replay.find_due(note.body["answersUntil"]) is not None:
+            if "answersUntil" in note.body:  # an upcast failure, whose waits were not counted
+                if self._replay.find_due(note.body["answersUntil"]) is not None:
                     return note
             elif note.body["call"] == call or (note.body["call"] > call and "task" in note.body):
                 return note
             # After an import, an ID that a new step has returned can be that of another job in the history.
             is_doubtful = note.number in self._store.imported and name == note.body.get("child")
-            if has_succeeded(note) and not (is_doubtful and self._routine.replay.awaited is None):
+            if has_succeeded(note) and not (is_doubtful and self._replay.awaited is None):
                 return note
         return None
 
+    def find_late_ending(self, name: str, call: int) -> Record | None:
+        """Return the ending with which `polls` has replaced the miss of a wait."""
+        endings = self._endings.get(name, ())
+        return next((note for note in endings if "late" in note.body and note.body["call"] <= call), None)
+
     def live_from(self, name: str) -> Record | None:
         """Return the record in whose turn a wait without an ending may read its job. None is the end of the replay."""
-        replay = self._routine.replay
-        return replay.due_after(self._not_before.get(name, 0)) if self._has_gaps else replay.reopened_at
+        return self.gaps.live_from(name) if self.gaps.exist else self._replay.reopened_at
 
     def is_handled(self, ending: Record) -> bool:
         """Return whether a step or a wait has followed an ending, so that a replay must get it again."""
-        return self._store.history.last_start(self._routine.number) > ending.place
+        return self._store.history.last_start(self._routine) > ending.place
 
     # ------------------------------------------------------------------ what the routine sees
 
@@ -142,13 +155,13 @@ class RecordedResults:
         if has_given_up:
             misses.seconds = max(misses.seconds or 0, ended_at - began_at)
             misses.delay += ended_at - began_at
-        if self._routine.replay.awaited is not None:  # the next record that depends on it is in the history already
+        if self._replay.awaited is not None:  # the next record that depends on it is in the history already
             self.write()
 
     def write(self) -> None:
-        if self._has_gaps and self._calls and self._routine.replay.awaited is None:
-            self._has_gaps = False  # this pass has recorded every wait that returned
-            self._store.append("note", self._routine.number, {"upcast": True})
+        """Call this before each record of the routine. Raises NonRetryableError if the history is full."""
+        if self._calls:
+            self.gaps.close()
         if not self._unwritten:
             return
         misses = {name: [each.first, each.last, each.seconds] for name, each in self._unwritten.items()}
@@ -167,9 +180,13 @@ class RecordedResults:
         self.write()
         ending = self._append({**fields, "awaits": name, "call": self._calls[name]})
         if (replaced := self._void.pop(name, None)) is not None:
-            self._store.discard([replaced])
+            self._discard_void(replaced)
         for answer in self.pending.pop(name, ()):
             answer(ending)
+
+    def record_late_ending(self, name: str, call: int, fields: Mapping[str, Any]) -> Record:
+        """Record the ending that a polling wait has found. It returns in the turn of that wait's miss."""
+        return self._append({**fields, "awaits": name, "call": call, "late": True, "ordered": False})
 
     def record_error(self, name: str, call: int, error: Mapping[str, Any]) -> Record:
         """Record the error of one wait. Another handle for the same job may not get it."""
@@ -178,23 +195,29 @@ class RecordedResults:
 
     def _append(self, body: Mapping[str, Any]) -> Record:
         """Without branches nothing can race, so a note takes no turn. A replay may then read results in any order."""
-        routine = self._routine
-        body = {"ordered": routine.has_branches, **body, **routine.replay.turn_field()}
-        note, _ = self._store.append("note", routine.number, body)
+        body = {"ordered": self._has_branches(), **body, **self._replay.turn_field()}
+        note, _ = self._store.append("note", self._routine, body)
         self._index(note)
         return note
 
-    def note_returned(self, note: Record) -> Record:
-        """Pass the turn of a note on. Return its copy if it has overtaken a record, so that it always does."""
-        replay = self._routine.replay
-        has_overtaken = note is replay.overtaking and note is not replay.awaited
-        self._routine.note_returned(note)
-        if not has_overtaken:
-            return note
+    def is_out_of_turn(self, note: Record) -> bool:
+        """Return whether a note that returns now has overtaken a record, or must get a turn that it lacks."""
+        if note is self._replay.awaited:
+            return False
+        is_unplaced = "unplaced" in note.body and self._has_branches() and self.is_valid(note)
+        return is_unplaced or note is self._replay.overtaking
+
+    def move_here(self, note: Record, **changes: Any) -> Record:
+        """Replace a note that has returned out of turn, so that it always returns at this place. Return its copy."""
         self._unindex(note)
-        copy = self._append({**note.body, "voids": [note.number]})
-        self._store.discard([note])
+        body = {field: value for field, value in note.body.items() if field not in ("unplaced", "turn")}
+        copy = self._append({**body, **changes, "ordered": True, "voids": [note.number]})
+        self._discard_void(note)
         return copy
+
+    def _discard_void(self, note: Record) -> None:
+        if note.number > self._store.origin.last_old_record:  # or the other old notes would be translated differently
+            self._store.discard([note])
 
     def _unindex(self, note: Record) -> None:
         if "awaits" in note.body:
@@ -204,33 +227,31 @@ class RecordedResults:
 
     # ------------------------------------------------------------------ forgetting
 
-    def is_valid(self, ending: Record) -> bool:
-        return ending in self._endings[ending.body["awaits"]]
+    def is_valid(self, note: Record) -> bool:
+        """Return whether an ending or a miss has been neither replaced nor forgotten."""
+        if "awaits" in note.body:
+            return note in self._endings[note.body["awaits"]]
+        return all(note in self._misses[name] for name in note.body["misses"])
 
     def forget(self, failure: Record) -> None:
         """Forget a failure that nothing has followed, because its job has been retried since."""
         if self.is_valid(failure):
             self._unindex(failure)
             self._store.discard([failure])
-            self._routine.note_returned(failure)
 
-    def after_error(self, error: BaseException, *, is_refusal: bool) -> None:
+    def after_error(self, error: BaseException, *, is_refusal: bool, is_early: bool) -> None:
         """Let the next pass wait again for the failures that the routine has raised, and after its last timeouts."""
         history = self._store.history
-        number = self._routine.number
+        number = self._routine
         if raised := [note for task_id in failed_job_ids(error) for note in self.failures.get(task_id or "", ())]:
             first = min(raised, key=lambda note: note.place)
             body = {"voids": sorted({note.number for note in raised}), "reopens": True}
             self._store.append("note", number, body | {"turn": first.body.get("turn", first.number)})
         if is_refusal:
             return
-        records = history.records_in(number)
-        is_poll = self._store.origin.may_poll and isinstance(error, RetryLater) and find_unread(self._routine) is None
-        if is_poll:  # so the waits before its steps lack their records again
-            self._store.discard(history.notes_in(number, "upcast"))
-        receipts = (each.number for each in records if each.receives)
-        acted_at = max([0 if is_poll else history.last_start(number), *receipts])
+        receipts = (each.number for each in history.records_in(number) if each.receives)
+        acted_at = max([history.last_start(number), *receipts])
         self._store.discard_tails([note for note in history.notes_in(number, "misses") if note.place > acted_at])
         # An early error restarts the job in the same attempt, and a timeout must count through that.
-        if isinstance(error, RetryLater) or find_unread(self._routine) is None:
+        if isinstance(error, RetryLater) or not is_early:
             self._store.discard(history.notes_in(number, "deadline"))
