@@ -34,8 +34,9 @@ MOVED_FILES = {
 }
 
 
-@pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)
-def test_baseline_replays_random_logs_of_this_build_to_the_same_state(level):
+def test_the_last_release_replays_random_logs_of_this_build_to_the_same_state():
+    """Only that release runs beside this build."""
+    level = RELEASED_LEVELS[-1]
     earlier, logs = baseline_tree(level), random_logs_of(ROOT, level)
     compare(replay_in(earlier, logs), {name: replay_here(log) for name, log in logs.items()})
 

@@ -25,13 +25,22 @@ from runstate_api.cli.node.recover import ACCEPT_FLAG
 pytestmark = pytest.mark.slow
 
 READY_SECONDS = 90.0
+AT_LEVEL = """
+import runpy
+from runstate_statemachine.schema import log_entry
+
+log_entry.FEATURE_LEVEL = {level}
+runpy.run_module("runstate_api.cli", run_name="__main__")
+"""
 
 
 class Up:
     """One `runstate up` in a process group of its own, as a shell would start it."""
 
-    def __init__(self, folder: Path, port: int, *arguments: str, tree: Path = ROOT) -> None:
-        command = [sys.executable, "-m", cli_module(tree), "up", "--data", "here", "--port", str(port), *arguments]
+    def __init__(self, folder: Path, port: int, *arguments: str, tree: Path = ROOT, level: int | None = None) -> None:
+        """With `level`, the command leaves the cluster there, although the nodes' release supports more."""
+        program = ["-m", cli_module(tree)] if level is None else ["-c", AT_LEVEL.format(level=level)]
+        command = [sys.executable, *program, "up", "--data", "here", "--port", str(port), *arguments]
         self.data = folder / "here"
         self.program = Program(
             "up", command, folder / "up.log", environ=tree_environ(tree), directory=folder, group=True
@@ -56,8 +65,8 @@ class Up:
 
 
 @contextmanager
-def up(folder: Path, port: int, *arguments: str, tree: Path = ROOT) -> Iterator[Up]:
-    started = Up(folder, port, *arguments, tree=tree)
+def up(folder: Path, port: int, *arguments: str, tree: Path = ROOT, level: int | None = None) -> Iterator[Up]:
+    started = Up(folder, port, *arguments, tree=tree, level=level)
     try:
         yield started
     finally:

@@ -1,22 +1,28 @@
-"""Rolling upgrades under load, and rollback while the feature level has not been raised."""
+"""The rolling upgrade from the last release under load, and rollback while the feature level is held back."""
 
 from __future__ import annotations
 
+import json
+import sys
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count, repeat
+from contextlib import ExitStack
+from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
+import runstate
 from chaos.checks.final_state import check_final_state
-from chaos.harness.builds import ROOT, cli_module
+from chaos.harness.builds import ROOT, cli_module, tree_environ
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.load.processes import Load
-from chaos.harness.load.work import CLIENTS, LEVEL_2_CLIENTS
+from chaos.harness.load.work import ALL_CLIENTS
+from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
+from tests.earlier_build import RELEASED_LEVELS, baseline_tree
+from tests.integration.support import order_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -26,9 +32,10 @@ class Build(NamedTuple):
     command: Sequence[str] = Node.command
 
 
+LAST_LEVEL = RELEASED_LEVELS[-1]
 THIS = Build(ROOT)
 NEXT = Build(ROOT, ("-m", "tests.integration.support.next_build"))
-CURRENT_LEVEL, NEXT_LEVEL = {"featureLevel": FEATURE_LEVEL}, {"featureLevel": FEATURE_LEVEL + 1}
+NEXT_LEVEL = {"featureLevel": FEATURE_LEVEL + 1}
 
 
 @pytest.fixture
@@ -60,20 +67,57 @@ def baseline(level: int) -> Build:
     return Build(tree, ("-m", cli_module(tree)))
 
 
-def upgrade(cluster: Cluster, write: Callable[[], None], old: Build, new: Build) -> None:
-    """Upgrade every node, roll the leader back and upgrade it again, with writes in between."""
-    for node in [*cluster.followers(), cluster.leader()]:
-        write()
-        give(cluster, node, new)
-    leader = cluster.leader()
-    for build in (old, new):  # the old build reads what the new one wrote
-        write()
-        give(cluster, leader, build)
-    write()
+def levels(cluster: Cluster) -> set[int]:
+    return {node.operator_call("GET", "/cluster").body["featureLevel"] for node in cluster.nodes}
+
+
+class Shop:
+    """The workers of `order_worker`, and what their steps have done."""
+
+    def __init__(self, space: Space, folder: Path, stack: ExitStack) -> None:
+        self._space = space
+        self._ledger = folder / "ledger"
+        self._stack = stack
+        self._ledger.touch()
+
+    def start_worker(self, name: str, tree: Path) -> None:
+        environ = tree_environ(tree) | self._space.environ()
+        environ["PYTHONPATH"] += f":{tree}/sdk"
+        command = [sys.executable, "-P", order_worker.__file__, name, str(self._ledger)]
+        program = Program(name, command, self._ledger.with_name(f"{name}.log"), environ=environ)
+        self._space.cluster.programs.append(program)
+        self._stack.callback(program.close)
+
+    def actions(self) -> list[list[str]]:
+        return [line.split() for line in self._ledger.read_text().splitlines()]
+
+    def wait_for_shipments(self, worker: str) -> None:
+        """Wait until a worker has shipped a further order of each queue."""
+        known = len(self.actions())
+
+        def queues() -> set[str]:
+            return {order.split("-")[0] for order, *rest in self.actions()[known:] if rest == ["ship", worker]}
+
+        eventually(lambda: queues() == set(order_worker.QUEUES), within_seconds=60, what=f"shipments by {worker}")
+
+    def connect(self) -> runstate.Runstate:
+        space = self._space
+        return runstate.Runstate(run="shop", endpoints=space.cluster.urls, space_id=space.id, api_key=space.key)
+
+    def finish(self) -> dict[str, list[str]]:
+        """Stop the producer, approve the last orders, and return the result of each order."""
+        (closed := self._ledger.with_name("closed")).touch()
+        sent = json.loads(eventually(closed.read_text, within_seconds=60, what="the list of orders"))
+        with self.connect() as rs:
+            queues = order_worker.define_queues(rs)
+            jobs = {order: queues[order.split("-")[0]].job(job_id) for order, job_id in sent.items()}
+            for job in list(jobs.values())[-order_worker.WAITING :]:
+                job.send("approval", "late")
+            return {order: job.result(timeout=60) for order, job in jobs.items()}
 
 
 def chat_turns(cluster: Cluster, space: Space) -> Iterator[None]:
-    """Use the operations of level 7, which the load lacks. Each step ends one turn of a chat, and begins the next."""
+    """Use streams and questions, which the load lacks. Each step ends one turn of a chat, and begins the next."""
 
     def post(path: str, **body: Any) -> dict[str, Any]:
         return space.do(cluster.leader(), "POST", path, body)
@@ -104,7 +148,7 @@ def chat_turns(cluster: Cluster, space: Space) -> Iterator[None]:
 
 
 def failing_bookings(cluster: Cluster, space: Space) -> Iterator[None]:
-    """Use the operations of level 8. A build declines each job, which then fails, is undone and starts over."""
+    """Use failure hooks. A build declines each job, which then fails, is undone and starts over."""
 
     def do(method: str, path: str, **body: Any) -> dict[str, Any]:
         return space.do(cluster.leader(), method, path, body or None)
@@ -169,61 +213,77 @@ def check_refuses_to_start(node: Node, build: Build) -> None:
     assert "away" not in node.program.output(), "the error must not blame the disk"
 
 
-@pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)
-def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_load(
-    begun: Callable[[Build], Cluster], tmp_path: Path, level: int
+def test_the_last_release_rolls_forward_and_back_under_load_and_its_workers_share_queues_with_new_ones(
+    begun: Callable[[Build], Cluster], tmp_path: Path
 ) -> None:
-    earlier = baseline(level)
+    earlier = baseline(LAST_LEVEL)
     cluster = begun(earlier)
     # The nodes really run the baseline: no build of a later level is limited to this one.
-    eventually(lambda: supported_levels(cluster) == [level] * 3, within_seconds=30, what="three baseline nodes")
-    space, clients = cluster.space(), CLIENTS if level == 1 else f"{CLIENTS},{LEVEL_2_CLIENTS}"
-    turns = chat_turns(cluster, cluster.space("chats")) if level >= 7 else repeat(None)
-    bookings = failing_bookings(cluster, cluster.space("bookings")) if level >= 8 else repeat(None)
-    with Load(space, tmp_path / "load", clients=clients) as load:
+    eventually(lambda: supported_levels(cluster) == [LAST_LEVEL] * 3, within_seconds=30, what="three baseline nodes")
+    space = cluster.space()
+    turns, bookings = chat_turns(cluster, cluster.space("chats")), failing_bookings(cluster, cluster.space("bookings"))
+    with ExitStack() as stack, Load(space, tmp_path / "load", clients=ALL_CLIENTS) as load:
+        shop = Shop(cluster.space("shop"), tmp_path, stack)
+        shop.start_worker("old", earlier.tree)
 
-        def write() -> None:
+        def change(node: Node, build: Build, **options: int) -> None:
+            cluster.configure(node, **options)
+            give(cluster, node, build)
             next(turns)
             next(bookings)
             load.wait_for_more(30)
+            shop.wait_for_shipments("old")
 
-        upgrade(cluster, write, earlier, THIS)
-        eventually(lambda: supported_levels(cluster) == [FEATURE_LEVEL] * 3, within_seconds=30, what="upgraded nodes")
-        leader = cluster.leader()
-        assert leader.operator_call("GET", "/cluster").body["featureLevel"] == level
-        acknowledged = space.call(leader, "POST", "/idempotency/acknowledge", {"keys": []})
-        assert acknowledged.status == (404 if level == 1 else 200)
-        assert leader.operator_call("POST", "/cluster/feature-level", CURRENT_LEVEL).body == CURRENT_LEVEL
-        load.wait_for_more(60)
+        for node in [*cluster.followers(), cluster.leader()]:
+            change(node, THIS, max_feature_level=LAST_LEVEL)
+        with shop.connect() as rs, pytest.raises(runstate.ConfigError, match="max_feature_level"):
+            rs.queue("agent").send("too early")
+        change(rolled_back := cluster.leader(), earlier)  # the old build reads what the new one wrote
+        for node in cluster.nodes:
+            if node is not rolled_back:
+                change(node, THIS)
+        assert levels(cluster) == {LAST_LEVEL}
+
+        change(rolled_back, THIS)
+        eventually(lambda: levels(cluster) == {FEATURE_LEVEL}, within_seconds=30, what="the raise")
+        shop.start_worker("new", ROOT)
+        for worker in ("new", "old", "new", "old"):
+            shop.wait_for_shipments(worker)
+        results = shop.finish()
         requests = load.finish()
-    assert space.do(leader, "POST", "/idempotency/acknowledge", {"keys": []}) == {"deleted": 0}
     check_final_state(cluster, space, load.scope_id, requests)
+    expected = [[order, "charge", result[0]] for order, result in results.items()]
+    expected += [[order, "ship", result[2]] for order, result in results.items()]
+    assert sorted(shop.actions()) == sorted(expected)
+    taken_over = {order.split("-")[0] for order, result in results.items() if result[::2] == ["old", "new"]}
+    assert taken_over == set(order_worker.QUEUES)
 
     first = cluster.nodes[0]
-    if level < FEATURE_LEVEL:
-        check_refuses_to_start(first, earlier)
+    check_refuses_to_start(first, earlier)
     first.tree, first.command = THIS
     cluster.restart(cluster.nodes)
-    assert {node.operator_call("GET", "/cluster").body["featureLevel"] for node in cluster.nodes} == {FEATURE_LEVEL}
+    assert levels(cluster) == {FEATURE_LEVEL}
     assert len(set(cluster.digests().values())) == 1
 
 
-def test_next_release_enables_new_features_only_after_level_is_raised(cluster: Cluster, space: Space) -> None:
+def test_next_release_enables_new_features_only_once_every_node_allows_them(cluster: Cluster, space: Space) -> None:
     first = cluster.nodes[0]
+    cluster.configure(first, max_feature_level=FEATURE_LEVEL)
     for node in cluster.nodes:
         give(cluster, node, NEXT)
     run = space.do(first, "PUT", "/runs/kept", {})
-    give(cluster, first, THIS)  # this build reads what the next one wrote
-    assert space.do(first, "PUT", "/runs/kept", {}) == run
-    leader = cluster.leader()
     for node in cluster.nodes:
         assert space.call(node, "POST", "/greetings", {"name": "ann"}).code == "NOT_FOUND"
-    refused = leader.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL)
+    refused = first.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL)
     assert refused.code == "CONFLICT"
     assert f"{first.id} up to {FEATURE_LEVEL}" in refused.body["error"]["message"]
+    cluster.configure(first)
+    give(cluster, first, THIS)  # this build reads what the next one wrote
+    assert space.do(first, "PUT", "/runs/kept", {}) == run
+    assert levels(cluster) == {FEATURE_LEVEL}
 
     give(cluster, first, NEXT)
-    assert leader.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL).body == NEXT_LEVEL
+    eventually(lambda: levels(cluster) == {FEATURE_LEVEL + 1}, within_seconds=30, what="the raise")
     for times, node in enumerate(cluster.nodes, start=1):
         assert space.do(node, "POST", "/greetings", {"name": "ann"}) == {"times": times}
     assert space.do(first, "POST", "/scopes", {"name": "a"})["name"] == "a of the next release"

@@ -31,6 +31,9 @@ from tests.integration.support.level_8_jobs import connect
 
 pytestmark = pytest.mark.slow
 
+# Each release at its highest level and at the one below, and the last release on a cluster that was never raised.
+WRITERS = [(release, level) for release in RELEASED_LEVELS for level in (release - 1, release) if level]
+WRITERS.append((RELEASED_LEVELS[-1], 1))
 PAGES = 40
 # From level 2, a result belongs to a function's module and code, so both builds import the same file.
 WORK = """
@@ -229,20 +232,29 @@ def port():
 
 
 class Written(NamedTuple):
-    """The folder with a baseline's `here` (three nodes), `backup` and `export`, and the variables of its space."""
+    """The folder with a baseline's `here` (three nodes), `backup` and `export`, and the variables of its space.
+
+    `release` is the baseline's highest feature level, and `level` the one at which its cluster was left.
+    """
 
     folder: Path
     variables: dict[str, str]
+    release: int
     level: int
 
 
-@pytest.fixture(scope="module", params=RELEASED_LEVELS, ids=baseline_id)
+@pytest.fixture(scope="module", params=WRITERS, ids=lambda writer: f"{baseline_id(writer[0])} at level {writer[1]}")
 def written(request, tmp_path_factory, port):
-    level, folder = request.param, tmp_path_factory.mktemp("written")
+    release, level = request.param
+    folder = tmp_path_factory.mktemp("written")
     (folder / "work.py").write_text(WORK)
     (folder / "agent.py").write_text(AGENT)
-    with up(folder, port, tree=baseline_tree(level)) as started:
-        written = Written(folder, started.wait_ready(), level)
+    with up(folder, port, tree=baseline_tree(release), level=None if level == release else level) as started:
+        written = Written(folder, started.wait_ready(), release, level)
+        if level < release:
+            assert f'"featureLevel": {level}' in baseline_command(
+                written, "cluster", "feature-level", "--json", "--data", "here"
+            )
         run_baseline(written, "-c", WRITE)
         if level >= 3:
             run_baseline(written, "-c", WRITE_AT_LEVEL_3)
@@ -272,7 +284,7 @@ def written(request, tmp_path_factory, port):
 
 def run_baseline(written, *arguments):
     """Run Python with the baseline's server and SDK, and return its output."""
-    tree = baseline_tree(written.level)
+    tree = baseline_tree(written.release)
     environ = tree_environ(tree) | written.variables
     environ["PYTHONPATH"] += f":{tree}/sdk"
     command = [sys.executable, *arguments]
@@ -280,7 +292,7 @@ def run_baseline(written, *arguments):
 
 
 def baseline_command(written, *arguments):
-    return run_baseline(written, "-m", cli_module(baseline_tree(written.level)), *arguments)
+    return run_baseline(written, "-m", cli_module(baseline_tree(written.release)), *arguments)
 
 
 def wait_for_segments(variables):
@@ -404,6 +416,12 @@ def command(folder, *arguments):
     return ran.out.strip()
 
 
+def check_auto_purge(folder, written):
+    """The raise must not start a purge that the data's level lacked."""
+    (space,) = json.loads(command(folder, "space", "list", "--json"))["spaces"]
+    assert space["settings"]["autoPurge"] == (written.level >= 4)
+
+
 def test_inspect_reads_the_data_directory(written):
     folder = written.folder
     printed = {"wal": "", "snapshot": ""}
@@ -413,7 +431,7 @@ def test_inspect_reads_the_data_directory(written):
             assert ran.status == 0 or "no complete snapshot" in ran.err, ran.err
             assert "<undecodable>" not in ran.out
             printed[part] += ran.out
-    if written.level >= 2:  # the first baseline has no such command
+    if written.release >= 2:  # the first baseline has no such command
         theirs = baseline_command(written, "inspect", "snapshot", "here/n3/data", "--payloads")
         assert [*map(json.loads, ran.out.splitlines())] == [*map(json.loads, theirs.splitlines())]
     assert "in the WAL" in printed["wal"]
@@ -434,11 +452,12 @@ def test_inspect_reads_the_data_directory(written):
 
 
 def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):
-    folder, variables, _ = written
+    folder, variables = written.folder, written.variables
     with up(folder, port) as started, connect(variables) as rs:
         assert started.wait_ready() == variables
         assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == FEATURE_LEVEL
         wait_for_segments(variables)
+        check_auto_purge(folder, written)
         check_contents(rs, variables, written)
         assert rs.once(lambda: "computed again", name="late")() == "in the WAL"
         with pytest.raises(ConflictError):
@@ -446,9 +465,10 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
 
 
 def test_the_backup_restores(written, port, tmp_path):
-    folder, variables, _ = written
+    folder, variables = written.folder, written.variables
     with up(tmp_path, port, "--nodes", "1", "--restore", str(folder / "backup")) as started:
         variables = variables | {"RUNSTATE_ENDPOINTS": started.wait_ready()["RUNSTATE_ENDPOINTS"]}
+        check_auto_purge(tmp_path, written)
         with connect(variables) as rs:
             check_contents(rs, variables, written)
 

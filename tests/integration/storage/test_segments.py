@@ -17,10 +17,9 @@ from chaos.harness.waiting import eventually
 from runstate_cluster.storage.segments.layout import SEGMENT
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
 from runstate_statemachine.core.declarations import OPERATIONS
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.cluster.support.service_requests import ServiceRequests
 from tests.integration.failover.test_kill import SHORT_LOG
-from tests.integration.operations.test_upgrade import THIS, baseline, check_refuses_to_start, give
+from tests.integration.operations.test_upgrade import LAST_LEVEL, THIS, baseline, check_refuses_to_start, give
 from tests.integration.storage.test_backup import back_up, restored
 from tests.integration.storage.test_snapshots import check_images, restart_each_after_its_crash
 
@@ -89,7 +88,7 @@ def check_runs(space: Space, node: Node, run_ids: list[str]) -> None:
     assert sorted((row["scopeId"], row["amount"]) for row in rows) == sorted(2 * [(one, "0.004045") for one in run_ids])
 
 
-def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tmp_path: Path) -> None:
+def test_a_baseline_cluster_migrates_through_crashes(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:
             node.tree, node.command = baseline(1)
@@ -102,14 +101,11 @@ def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tm
             lambda: all(node.metric("runstate_raft_image_index") >= last for node in cluster.nodes),
             what="snapshots with all tasks",
         )
+        cluster.stop()
         for node, point in zip(cluster.nodes, (SEGMENT, REORGANIZING, REORGANIZED), strict=True):
-            assert node.program.terminate() == 0
             node.tree, node.command = THIS
             cluster.configure(node, failpoints=[f"{point}=kill@2"])
-            cluster.restart([node])
-        assert [in_segments(node) for node in cluster.nodes] == [0, 0, 0]
-
-        cluster.leader().operator_call("POST", "/cluster/feature-level", {"featureLevel": FEATURE_LEVEL})
+            node.start()
         restart_each_after_its_crash(cluster)
         for node in cluster.nodes:
             wait_for_segments(node)
@@ -121,12 +117,12 @@ def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tm
         check_refuses_to_start(cluster.nodes[0], baseline(1))
 
 
-def test_at_level_3_its_baseline_reads_a_directory_a_transfer_and_a_backup_of_this_build(
+def test_before_the_raise_the_last_release_reads_a_directory_a_transfer_and_a_backup_of_this_build(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path / "cluster", options=SHORT_LOG) as cluster:
         for node in cluster.nodes:
-            node.tree, node.command = baseline(3)
+            node.tree, node.command = baseline(LAST_LEVEL)
         cluster.start()
         space, (*upgraded, late) = cluster.space(), cluster.nodes
         for node in upgraded:
@@ -139,7 +135,7 @@ def test_at_level_3_its_baseline_reads_a_directory_a_transfer_and_a_backup_of_th
         back_up(cluster, leader, tmp_path / "backup")
 
         cluster.restart([late])
-        give(cluster, leader, baseline(3))
+        give(cluster, leader, baseline(LAST_LEVEL))
         assert late.metric("runstate_raft_installs_total") == 1
         assert len(set(cluster.digests().values())) == 1
         for node in (late, leader):
@@ -147,7 +143,7 @@ def test_at_level_3_its_baseline_reads_a_directory_a_transfer_and_a_backup_of_th
 
     with Cluster(tmp_path / "restored", count=1) as other:
         (node,) = other.nodes
-        node.tree, node.command = baseline(3)
+        node.tree, node.command = baseline(LAST_LEVEL)
         restore = [sys.executable, *node.command, "restore", tmp_path / "backup", "--config", node.config_path]
         subprocess.run(restore, env=tree_environ(node.tree), check=True, timeout=120)
         node.start()
