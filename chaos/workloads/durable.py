@@ -18,8 +18,7 @@ from chaos.history import Observation
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.history.store import FORMAT
+from runstate._operations.durable.history.rules import FORMAT, HANDLER
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_async
 

@@ -37,7 +37,7 @@ from runstate_cluster.transport.handshake import HandshakeError
 from runstate_cluster.transport.listener import renew_certificates
 from runstate_cluster.transport.member_exchange import read_members
 from runstate_cluster.transport.requests import ConnectionRejected, RequestError, RequestRefused
-from runstate_statemachine.schema.log_entry import genesis_entry
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, genesis_entry
 
 log = logging.getLogger("cluster.bootstrap")
 
@@ -118,7 +118,8 @@ def _genesis_of(statuses: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
                 "no fault tolerance"
             )
         new_id = secrets.token_hex(16)
-        return new_id, genesis_entry(new_id, listed, time.time_ns() // 1_000_000, secrets.token_bytes(16))
+        level = min(FEATURE_LEVEL, *(status.feature_level for status in statuses.values()))
+        return new_id, genesis_entry(new_id, listed, time.time_ns() // 1_000_000, secrets.token_bytes(16), level)
     if len(set(initialized.values())) > 1:
         clusters = ", ".join(f"{name} to {cluster_id}" for name, (cluster_id, _) in initialized.items())
         raise BootstrapError(f"these nodes belong to different clusters ({clusters}): check `peers` and `data` of each")
@@ -228,7 +229,9 @@ class _BootstrapServer(CallerWatch):
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:
         super().__init__(config)
         self._members = config.peers.keys()
-        self._responder = BootstrapResponder(directory, self._members, calls=self.calls)
+        self._responder = BootstrapResponder(
+            directory, self._members, calls=self.calls, feature_level=config.reported_feature_level
+        )
         self.written = asyncio.Event()
         self.added: dict[str, str] = {}  # the addresses of members that have called, but are not in `peers`
 

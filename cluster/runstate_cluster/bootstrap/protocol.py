@@ -15,6 +15,7 @@ from runstate_cluster.storage.data_directory import DataDirectory, DataDirectory
 from runstate_cluster.transport.handshake import PROTOCOL, refusal_frame
 from runstate_cluster.transport.requests import RequestRefused, request
 from runstate_cluster.wal.log import WalError
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, LOWEST_SERVED_LEVEL
 
 WRITTEN = ["written"]
 _QUERY = "bootstrap?"
@@ -25,7 +26,7 @@ _GENESIS = "genesis"
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     """A node's identity. `cluster_id`, `genesis` (the encoded entry 1) and `members` are None until it has a WAL.
 
-    `calls` is None once it has one.
+    `calls` is None once it has one. `feature_level` is the highest level at which a new cluster may begin.
     """
 
     protocol: int
@@ -35,6 +36,7 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     genesis: bytes | None
     members: MemberList | None = None
     calls: Calls | None = None
+    feature_level: int = LOWEST_SERVED_LEVEL
 
 
 class BootstrapResponder:
@@ -45,6 +47,7 @@ class BootstrapResponder:
         genesis: The node's entry 1, if it has one.
         member_list: Returns the current members, if the node knows them.
         calls: Returns what a node without a WAL has heard on its peer port.
+        feature_level: The level that the node reports.
     """
 
     def __init__(
@@ -54,7 +57,9 @@ class BootstrapResponder:
         genesis: bytes | None = None,
         member_list: Callable[[], MemberList | None] = lambda: None,
         calls: Callable[[], Calls | None] = lambda: None,
+        feature_level: int = FEATURE_LEVEL,
     ) -> None:
+        self._feature_level = feature_level
         self._calls = calls
         self._member_list = member_list
         self._directory = directory
@@ -72,6 +77,7 @@ class BootstrapResponder:
                 self._genesis,
                 self._member_list(),
                 self._calls(),
+                self._feature_level,
             )
             return [_STATUS, *msgspec.structs.astuple(status)]
         if isinstance(frame, list) and len(frame) == 2 and frame[0] == _GENESIS and isinstance(frame[1], bytes):

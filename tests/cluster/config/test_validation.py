@@ -57,6 +57,7 @@ def test_valid_config_has_no_violations(tmp_path: Path) -> None:
         ({"disk_stop_mib": 0}, "disk_stop_mib", "1 or more"),
         ({"disk_ballast_mib": 256}, "disk_ballast_mib", "more than disk_stop_mib, 256"),
         ({"memory_limit_mib": 4}, "memory_limit_mib", "at least 128"),
+        ({"max_feature_level": 7}, "max_feature_level", "at least 8"),
         ({"disk_low_mib": 512}, "disk_low_mib", "more than disk_ballast_mib, 512"),
         ({"ballast_size_mib": -1}, "ballast_size_mib", "0 or more"),
         ({"ballast_size_mib": 513}, "ballast_size_mib", "at most 512"),
