@@ -48,7 +48,7 @@ export interface JobStatus {
   limitedBy?: string;
   /** The ID of the job's run. A job of a `gather` is in a child run that the call has created. */
   readonly runId?: string;
-  /** The job's ID before any retry. It is missing if the cluster has not stored it. */
+  /** The job's ID before any retry. It is missing if the cluster did not store it at the last retry. */
   readonly firstId?: string;
 }
 
@@ -74,7 +74,7 @@ export function jobStatus(task: Task): JobStatus {
     ...(task.waitsFor && { waitsFor: parseWaits(task.waitsFor) }),
     ...(task.limitedBy !== undefined && { limitedBy: task.limitedBy }),
   };
-  // Enumerable properties would change the key of a step that a stored history has recorded with a status.
+  // Enumerable properties would change the key of a recorded step that has a status among its arguments.
   return Object.defineProperties(status, {
     runId: { value: task.scopeId },
     firstId: { value: task.originId ?? (task.retryOf === undefined ? id : undefined) },

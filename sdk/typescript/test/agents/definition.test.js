@@ -165,7 +165,7 @@ describe('a job', { concurrency: true }, () => {
       assert.deepEqual([await scene.finish(), keys.size, scene.effects], [200, 1, ['draft']]);
       const calls = (await scene.bodies()).map((body) => JSON.parse(body)).filter(({ key }) => key);
       assert.deepEqual(
-        calls.map(({ firstFormat }) => firstFormat),
+        calls.map(({ beganIn }) => beganIn),
         Array(4).fill(6),
       );
     });

@@ -153,7 +153,7 @@ describe('a full history', { concurrency: true }, () => {
         currentStore().requireRoom = () => assert.fail(new NonRetryableError('the history is full'));
         return job.result({ timeout }).catch(({ name }) => scene.effects.push(name));
       };
-      await serve(scene, lead, { pauseAfter: timeout === '1h' ? 0 : null });
+      await serve(scene, lead, { pauseAfter: timeout === '1h' ? 0 : undefined });
       await assert.rejects(result(scene), { message: /history is full/, attempts: 1 });
       assert.deepEqual(scene.effects, timeout === 0.05 ? ['TimeoutError'] : []);
     });

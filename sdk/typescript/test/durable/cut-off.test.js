@@ -1,9 +1,8 @@
-// The worker reports the work, timers and facts that a pause or a replay loses, and is quiet about correct programs.
+// The worker reports the work and timers that a pause loses, and is quiet about correct programs.
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { receive } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/state/routines.js';
 import { deferred } from '../support/server.js';
 import { paused, serve, subAgents, warned } from './agents.js';
 import { test } from './scene.js';
@@ -53,21 +52,6 @@ describe('a pause', { concurrency: true }, () => {
       await serve(scene, () => Promise.all([queue('slow', { timeout: '10m' }), receive('done')]), { pauseAfter });
       await paused(scene);
       assert.equal(scene.server.warnings.join().includes('does not fire'), !pauseAfter);
-    });
-  }
-});
-
-describe('a half-full history', { concurrency: true }, () => {
-  for (const [child, isLost] of Object.entries({ slow: true, buggy: true, fast: false })) {
-    test(`${isLost ? 'reports that it lacks' : 'needs no'} note on a ${child} job`, async (scene) => {
-      const { queue, failing, released } = subAgents(scene);
-      failing.add('buggy');
-      await scene.run(async () => {
-        Object.defineProperty(routines.getStore().execution.store, 'isHalfFull', { value: true });
-        await queue(child, child === 'slow' ? { timeout: 0.05 } : {}).catch(() => released.add('slow'));
-        await scene.act('publish');
-      });
-      assert.equal(scene.server.warnings.join().includes('is more than half full'), isLost);
     });
   }
 });

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
-import { context, NonRetryableError, receive, TaskFailedError } from 'runstate-cluster-sdk';
+import { context, NonRetryableError, receive, RetryLater, TaskFailedError } from 'runstate-cluster-sdk';
 import { aborted, deferred, eventually, HANG_SECONDS } from '../support/server.js';
 import { useTimings } from '../support/timings.js';
 import { test } from './scene.js';
@@ -17,12 +17,14 @@ async function serve(scene, lead, options) {
 }
 
 /**
- * Defines a sub-agent whose search fails once. It goes on without the search, and waits for approval.
+ * Defines a sub-agent whose search fails once. It goes on without the search, and sleeps until `approve`.
+ *
+ * No record follows that failure, so it would run the search again if it worked for a retry.
  *
  * For the topic `bug`, it only acts out the state of `bug`.
  */
 function defineAnalyst({ rs }) {
-  const analyst = { searches: 0, needsSearch: false, bug: 'hidden' };
+  const analyst = { searches: 0, needsSearch: false, isApproved: false, bug: 'hidden' };
   const search = rs.queue('search', () => {
     if (++analyst.searches === 1) throw new NonRetryableError('the search is down');
     return 'rumours';
@@ -39,11 +41,15 @@ function defineAnalyst({ rs }) {
       return 'our own figures';
     });
     analyst.job = analyst.queue.job(context().jobId);
-    await receive('approval');
+    if (!analyst.isApproved) throw new RetryLater('1h');
     return text;
   };
   analyst.queue = rs.queue('analysts', handle, { durable: true, concurrency: 2 });
   analyst.hasDraft = async () => reaches(await eventually(() => analyst.job), 'delayed');
+  analyst.approve = () => {
+    analyst.isApproved = true;
+    return analyst.job.wake();
+  };
   return analyst;
 }
 
@@ -69,7 +75,7 @@ describe('the retry of a lead', { concurrency: true }, () => {
       await serve(scene, () => (depth === 2 ? middle : analyst.queue).gather(['prices'], { need }), { pauseAfter: 0 });
       await cancelAndRetry(scene, analyst);
       await cancelAndRetry(scene, analyst);
-      await analyst.job.send('approval', true);
+      await analyst.approve();
       assert.deepEqual([await result(scene), analyst.searches], [['our own figures'], 1]);
     });
   }
@@ -81,7 +87,7 @@ describe('the retry of a lead', { concurrency: true }, () => {
     analyst.needsSearch = true;
     await cancelAndRetry(scene, analyst);
     await eventually(() => analyst.searches === 2);
-    await analyst.job.send('approval', true);
+    await analyst.approve();
     assert.deepEqual(await result(scene), ['rumours']);
   });
 
@@ -95,7 +101,7 @@ describe('the retry of a lead', { concurrency: true }, () => {
     analyst.bug = 'fixed';
     await scene.job.retry();
     await eventually(() => analyst.searches === 2);
-    await analyst.job.send('approval', true);
+    await analyst.approve();
     assert.deepEqual(await result(scene), ['rumours', 'fixed']);
   });
 });
@@ -138,8 +144,8 @@ describe('a lead with failAtCap', { concurrency: true }, () => {
   });
 
   test('omits other failures', async (scene) => {
-    const analyst = Object.assign(defineAnalyst(scene), { bug: 'fails' });
-    assert.deepEqual(await scene.run(() => analyst.queue.gather(['bug']), { failAtCap: true }), []);
+    const researchers = scene.rs.queue('researchers', () => assert.fail('a bug'), { attempts: 1 });
+    assert.deepEqual(await scene.run(() => researchers.gather(['bug']), { failAtCap: true }), []);
   });
 });
 

@@ -100,18 +100,23 @@ describe('a replay', () => {
         } catch (error) {
           items.push(error);
         }
+        await scene.act('handle');
         return items;
       };
       assert.deepEqual(await scene.runTwice(program), seen);
-      assert.deepEqual([scene.paid[0], await states(scene)], [1, ['model failed']]);
+      assert.deepEqual([scene.paid[0], await states(scene)], [1, ['model failed', 'step succeeded']]);
     });
   }
 
   test("repeats a meter's timeout", async (scene) => {
     const post = connect(scene, () => Response.json(REPLY), { rpm: 1, timeout: 0 });
-    const program = async () => [(await post(REQUEST)).status, refusalOf(await post(REQUEST)).name];
-    assert.deepEqual(await scene.runTwice(program), [200, 'TimeoutError']);
-    assert.deepEqual(await states(scene), ['model succeeded', 'model failed']);
+    const program = async () => [
+      (await post(REQUEST)).status,
+      refusalOf(await post(REQUEST)).name,
+      await scene.act('handle'),
+    ];
+    assert.deepEqual(await scene.runTwice(program), [200, 'TimeoutError', 'did handle']);
+    assert.deepEqual(await states(scene), ['model succeeded', 'model failed', 'step succeeded']);
   });
 
   test("repeats a client's timeout, and then its retry", async (scene, t) => {
@@ -258,11 +263,11 @@ describe('a live call', () => {
     assert.deepEqual(await scene.run(program), [0, 1]);
   });
 
-  test('whose caller has left the stream is recorded before the next step starts', async (scene) => {
+  test('whose caller has stopped reading is recorded before the next step starts', async (scene) => {
     const left = deferred();
     const post = connect(scene, () => streamOf(EVENTS[0], left.promise, ...EVENTS.slice(1)));
     await scene.runTwice(async () => {
-      await (await post(STREAMED)).body.cancel();
+      await (await post(STREAMED)).body.getReader().read();
       left.resolve(sleep(100));
       await scene.act('x');
     });

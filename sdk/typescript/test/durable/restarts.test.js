@@ -1,4 +1,4 @@
-// A routine that throws after a timeout may be polling. All restarts that the SDK decides are limited.
+// A routine that throws keeps a timeout that a step has followed. All restarts that the SDK decides are limited.
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
@@ -26,23 +26,6 @@ describe('a lead that throws', { concurrency: true }, () => {
     assert.equal(scene.effects.length, 3);
   });
 
-  for (const error of [new RetryLater(0), new Error('no video')]) {
-    test(`${error.name} in a step can poll for a result`, async (scene) => {
-      const { queue, released, ids } = subAgents(scene);
-      const lead = async () => {
-        const video = await look(await queue.send('slow'));
-        const deliver = async () => {
-          if (video) return `delivered ${video}`;
-          released.add('slow');
-          await ended(queue, () => ids.slow);
-          throw error;
-        };
-        return step(deliver, { name: 'deliver' })();
-      };
-      assert.equal(await scene.run(lead, { attempts: 2 }), 'delivered slow');
-    });
-  }
-
   for (const writer of ['succeeds', 'fails']) {
     test(`in a busy step keeps its timeout, although the late job ${writer}`, async (scene) => {
       let id;
@@ -66,19 +49,6 @@ describe('a lead that throws', { concurrency: true }, () => {
       assert.equal(new Set(scene.effects).size, 1);
     });
   }
-
-  test('the failure of another job keeps its timeout', async (scene) => {
-    const { queue, released, failing, ids } = subAgents(scene);
-    const lead = async () => {
-      scene.effects.push(await look(await queue.send('slow')));
-      released.add('slow');
-      await ended(queue, () => ids.slow);
-      return queue('review');
-    };
-    failing.add('review');
-    assert.match(await scene.run(lead, { attempts: 3 }), /a bug/);
-    assert.deepEqual(scene.effects, [null, null, null]);
-  });
 });
 
 describe('restarts', { concurrency: true }, () => {

@@ -71,22 +71,8 @@ describe('a replay', { concurrency: true }, () => {
     });
   }
 
-  for (const [how, look] of Object.entries(LIMITS)) {
-    test(`waits again if it throws after ${how}`, async (scene) => {
-      const agents = subAgents(scene);
-      const poll = async () => {
-        const draft = await look(agents);
-        await scene.act('acknowledge');
-        agents.released.add('slow');
-        if (draft !== 'slow') throw new RetryLater(0);
-        return draft;
-      };
-      assert.equal(await scene.run(poll, { attempts: 1 }), 'slow');
-    });
-  }
-
   for (const inStep of [true, false]) {
-    test(`${inStep ? 'keeps' : 'warns if it forgets'} a timeout after an approval and two failures`, async (scene) => {
+    test(`keeps a timeout after an approval and two failures of ${inStep ? 'a step' : 'the handler'}`, async (scene) => {
       const agents = subAgents(scene);
       const publish = () => assert.equal(context().attempt, 3);
       await serve(scene, async () => {
@@ -99,8 +85,7 @@ describe('a replay', { concurrency: true }, () => {
       agents.released.add('slow');
       await agents.queue('slow');
       await scene.job.send('ok', true);
-      assert.equal(await result(scene), inStep ? 'fast' : 'slow');
-      assert.equal(scene.server.warnings.join().includes('may not cover their results'), !inStep);
+      assert.equal(await result(scene), 'fast');
     });
   }
 
@@ -159,7 +144,7 @@ describe('a replay', { concurrency: true }, () => {
       scene.effects.push(await first);
       await receive('ok');
     };
-    await serve(scene, lead, { isAgent: true });
+    await serve(scene, lead);
     await eventually(async () => (await scene.job.steps()).at(-1)?.name === 'ok');
     await paused(scene);
     await scene.job.send('ok', true);
@@ -182,7 +167,7 @@ describe('a replay', { concurrency: true }, () => {
       await receive('ok');
     };
     failing.add('buggy');
-    await serve(scene, lead, { isAgent: true, attempts: 1 });
+    await serve(scene, lead, { attempts: 1 });
     await reaches(scene.job, 'failed');
     failing.clear();
     scene.again = true;
@@ -255,7 +240,7 @@ describe('a replay', { concurrency: true }, () => {
     assert.deepEqual(await result(scene), ['fallback', true]);
   });
 
-  test('of a retried agent keeps a handled failure that a step had seen first', async (scene) => {
+  test('after a retry keeps a handled failure that a step had seen first', async (scene) => {
     const { queue, failing } = subAgents(scene);
     const lead = async () => {
       const job = await queue.send('buggy');
@@ -266,7 +251,7 @@ describe('a replay', { concurrency: true }, () => {
       return draft;
     };
     failing.add('buggy');
-    await serve(scene, lead, { isAgent: true });
+    await serve(scene, lead);
     await reaches(scene.job, 'failed');
     failing.clear();
     await scene.job.retry();
@@ -310,15 +295,17 @@ describe('a replay', { concurrency: true }, () => {
     assert.equal(await scene.finish(), true);
   });
 
-  test('warns and continues if it omits a result', async (scene) => {
+  test('diverges if it omits a result that parallel branches have recorded', async (scene) => {
     const { queue } = subAgents(scene);
     const lead = async () => {
       const jobs = [await queue.send('a'), await queue.send('b')];
       if (!scene.again) await Promise.all(jobs.map((job) => job.result()));
       return receive('ok');
     };
-    assert.equal(await scene.restart(lead, { approve: true, ...STUCK }), true);
-    await warned(scene, 'has not repeated its waits for other jobs');
+    assert.match(
+      await scene.restart(lead, { approve: true, ...STUCK }),
+      /DivergedError: .* did not repeat the wait for job/,
+    );
   });
 });
 

@@ -11,7 +11,6 @@ import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './history/exceptions.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
-import { RecordedResults } from './other-jobs/recorded-results.js';
 import { regions } from './state/regions.js';
 import { type Execution, type NotedCall, Routine } from './state/routines.js';
 import type { CallMatch, HistoryRecord } from './history/rules.js';
@@ -117,7 +116,7 @@ export async function replayOr(
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
   const key = stepKey(execution.store.id, start);
-  const inner = new Routine(execution, RecordedResults, start.number, step.name, key, routine);
+  const inner = new Routine(execution, start.number, step.name, key, routine);
   const region = regions.getStore()!.child({ isStep: true });
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => runFunction(inner, () => step.run(key)))]);

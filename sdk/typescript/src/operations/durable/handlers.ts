@@ -10,7 +10,6 @@ import { findUnread, forgetRestart, restartAfter } from './engine/early-errors.j
 import { nextTry, reportTry } from './state/identity.js';
 import { reportOpenWaits } from './other-jobs/job-waits.js';
 import { Pauser } from './other-jobs/pauses.js';
-import { RecordedResults } from './other-jobs/recorded-results.js';
 import { Region, regions } from './state/regions.js';
 import { limitRestart, Restart } from './state/restarts.js';
 import { type Execution, Routine, runningAttempts } from './state/routines.js';
@@ -24,7 +23,7 @@ const ENDED = 'the attempt has ended, and the next one resumes from the history'
 /** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
 export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
   const { job, store, settings, end } = execution;
-  const routine = new Routine(execution, RecordedResults);
+  const routine = new Routine(execution);
   const region = new Region(job.signal, execution.end.closed, settings.stallMs);
   execution.region = region;
   const cancelWarning = warnIfHeldUp(execution);

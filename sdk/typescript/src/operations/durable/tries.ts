@@ -4,7 +4,9 @@ import { routineRefusals } from '../billing/refusals.js';
 import { RetryLater } from '../consuming/delays.js';
 import { classify } from '../consuming/verdicts.js';
 import { failureText, shorten } from './history/content.js';
+import { findUnread } from './engine/early-errors.js';
 import { doubt } from './engine/passing-errors.js';
+import { beginPolls, undoPolls } from './state/polls.js';
 import { Interrupted, type Region, regions } from './state/regions.js';
 import { type Execution, OTHER_JOBS, type Routine, routines } from './state/routines.js';
 import { HANDLER } from './history/rules.js';
@@ -42,7 +44,10 @@ export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Pr
     return value;
   } catch (error) {
     // After an abort, the function may still be running.
-    if (!(error instanceof Interrupted || execution.job.signal.aborted)) noteThrown(routine, error);
+    if (!(error instanceof Interrupted || execution.job.signal.aborted)) {
+      noteThrown(routine, error);
+      undoPollsAfterEarlyError(routine);
+    }
     throw error;
   }
 }
@@ -77,16 +82,27 @@ function noteThrown(routine: Routine, error: unknown): void {
   forgetJobWaits(routine);
 }
 
+/** A late ending may be the cause of the error, which must then be neither recorded nor counted. */
+function undoPollsAfterEarlyError(routine: Routine): void {
+  const { execution } = routine;
+  if (execution.isUnwinding() || !findUnread(routine)) return;
+  const ending = undoPolls(execution.store, routine.numbers);
+  if (ending) execution.end.stop(ending);
+}
+
 /**
  * Notes what the next pass through a routine that has thrown may find out again.
  *
  * Returns whether that interrupts the attempt.
  */
 export function afterError(routine: Routine, error: unknown): boolean {
-  const { check, end } = routine.execution;
+  const { store, check, end } = routine.execution;
   if (check) return false;
+  const isRefusal = endsAttempt(error) && !(error instanceof RetryLater);
+  const isEarly = findUnread(routine) !== undefined;
   try {
-    routine.results.afterError(error, endsAttempt(error) && !(error instanceof RetryLater));
+    routine.results.afterError(error, { isRefusal, isEarly });
+    if (error instanceof RetryLater && !isEarly) beginPolls(store, routine.numbers);
     if (!endsAttempt(error)) doubt(routine, error);
     return false;
   } catch (full) {

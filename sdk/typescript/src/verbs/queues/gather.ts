@@ -330,7 +330,7 @@ class Tally {
       throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
     }
     if (need === undefined && first !== undefined) {
-      const alternative = expectsAll ? ', or define the queue with `runstate.agent` to throw instead' : '';
+      const alternative = expectsAll ? ', or make the queue durable to throw instead' : '';
       space.session.warn(
         `gather: ${failures.length} of ${inputs.length} inputs failed and have no item in the result. ` +
           `Pass returnExceptions: true to get one item for each input${alternative}. ` +

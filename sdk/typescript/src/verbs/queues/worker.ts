@@ -6,7 +6,7 @@ import { StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/consuming/consumer.js';
 import { receive } from '../../operations/consuming/receive.js';
 import { loadTracing } from '../../operations/consuming/tracing.js';
-import { FORMAT } from '../../operations/durable/history/upcast.js';
+import { FORMAT } from '../../operations/durable/history/rules.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { Session } from '../../session/session.js';

@@ -3,6 +3,7 @@
 import { DivergedError } from '../../../errors.js';
 import type { HistoryRecord } from '../history/rules.js';
 import { otherBuilds } from '../state/builds.js';
+import { undoPolls } from '../state/polls.js';
 import { Restart } from '../state/restarts.js';
 import type { NotedCall, Routine } from '../state/routines.js';
 import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL, repairAdvice } from '../warnings/divergence.js';
@@ -20,6 +21,8 @@ const NEEDS_OWN_BUILD = 'give that code a RUNSTATE_BUILD of its own, and retry t
 export function endStuckReplay(routine: Routine, call: NotedCall | undefined): Error {
   const { replay } = routine;
   const { store, job, check } = routine.execution;
+  const ending = undoPolls(store, routine.numbers);
+  if (ending) return ending;
   if (replay.doubted.length > 0) {
     try {
       store.appendNote(routine.number, {

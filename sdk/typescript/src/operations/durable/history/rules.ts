@@ -11,8 +11,10 @@ import { TimeoutError } from '../../../errors.js';
 import type { Reference } from '../../payloads.js';
 import { type Description, rebuild } from './exceptions.js';
 
+/** The format in which every history is written. A worker skips the jobs whose histories have a later one. */
+export const FORMAT = 6;
 export const HANDLER = 0;
-// The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that stored records keep theirs.
+// The fields of a conversation's hashes, and of their notes. A new hash gets new fields, because the stored ones stay.
 const CONVERSATIONS = [
   ['conversation', 'ambiguous'],
   ['conversation2', 'ambiguous2'],
@@ -34,7 +36,7 @@ export interface Body {
   /** The hashes of a call's parts. */
   parts?: Record<string, string> | undefined;
   /** The format in which the history began. */
-  firstFormat?: number;
+  beganIn?: number;
   /** The `RUNSTATE_BUILD` of the worker that has recorded a call. */
   build?: string | undefined;
   /** The end of a step's idempotency key. */
@@ -54,6 +56,8 @@ export interface Body {
   ambiguous2?: string;
   /** In a note, the job whose ending it has. */
   child?: string;
+  /** In an upcast note, by job, the number of the record that a wait without a note must let pass. */
+  notBefore?: Record<string, number>;
   /** In an outcome, its result or message if that is in the payload store. */
   stored?: Reference;
   /** In a note from the middle of a replay, the number of the record that it comes before. */
@@ -188,11 +192,6 @@ export class History {
       .flatMap(({ number }) => [number, ...this.openSteps(number)]);
   }
 
-  /** Returns the handler's first start or model call. */
-  firstCall(): HistoryRecord | undefined {
-    return this.recordsIn(HANDLER).find(({ body }) => 'key' in body);
-  }
-
   /** Returns the newest start or model call of any routine. */
   newestCall(): HistoryRecord | undefined {
     return this.#newestWith('key');
@@ -205,6 +204,11 @@ export class History {
 
   #all(): HistoryRecord[] {
     return [...this.#routines.values()].flatMap((routine) => [...routine]);
+  }
+
+  /** Returns the number of the newest outcome that has received a message, or 0. */
+  lastReceipt(): number {
+    return Math.max(0, ...this.#all().map(({ number, receives }) => (receives ? number : 0)));
   }
 
   /** Returns whether a later record is a call or an outcome, or moves the job to another version. */
@@ -470,6 +474,12 @@ export class Replay {
   /** Returns the first record after a number that has yet to be returned. */
   dueAfter(after: number): HistoryRecord | undefined {
     return [...this.#due.values()].find(({ number }) => number > after);
+  }
+
+  /** Returns the first start or model call that has yet to be returned, if it precedes a record. */
+  dueCallBefore(record: HistoryRecord): HistoryRecord | undefined {
+    const call = this.#due.values().find(({ body }) => 'key' in body);
+    return call && placeOf(call) < placeOf(record) ? call : undefined;
   }
 
   dueNotes(): HistoryRecord[] {

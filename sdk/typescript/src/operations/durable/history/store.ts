@@ -23,8 +23,17 @@ import { isReference, MARKER, PAYLOAD_BYTES, type Reference } from '../../payloa
 import type { JobStream } from '../../streams/job-streams.js';
 import { failureText, shorten } from './content.js';
 import { type Description, toJson } from './exceptions.js';
-import { type Body, HANDLER, History, type HistoryRecord, isAbortedOnPurpose, isStart, placeOf } from './rules.js';
-import { FORMAT, Origin, upcast } from './upcast.js';
+import {
+  type Body,
+  FORMAT,
+  HANDLER,
+  History,
+  type HistoryRecord,
+  isAbortedOnPurpose,
+  isStart,
+  placeOf,
+} from './rules.js';
+import { Origin, upcast } from './upcast.js';
 
 // These seven are the cluster's limits.
 const RECORDS_MAX = 10_000;
@@ -87,7 +96,7 @@ export class Store {
   id = '';
   /** The records, including those that are still being written. */
   readonly history = new History();
-  /** What its first worker did not record. */
+  /** The format in which it began, and what it therefore lacks. */
   origin = new Origin();
   /** The numbers of the records that were appended before an import. */
   readonly imported = new Set<number>();
@@ -170,7 +179,7 @@ export class Store {
       if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
       else stored.push({ ...recordOf(row, body, parts), generation: row.generation });
     }
-    const { records, origin } = upcast(stored, this.imported, { isHalfFull: this.isHalfFull });
+    const { records, origin } = upcast(stored, this.imported);
     this.origin = origin;
     records.forEach((record) => this.#add(record));
     const [startNote] = this.history.notesIn(HANDLER, 'startedAt');
@@ -288,7 +297,7 @@ export class Store {
   }
 
   hasRoomFor(body: Body): boolean {
-    const characters = encode(body).length;
+    const characters = encode({ ...body, beganIn: this.origin.format }).length;
     return this.#fits(Math.ceil(characters / PART_CHARACTERS), characters);
   }
 
@@ -320,11 +329,11 @@ export class Store {
   }
 
   #append(fields: Fields, body: Body, companion?: Companion): { record: HistoryRecord; written: Promise<unknown> } {
-    // Every call repeats these, or a discard could lose them.
+    // Every record repeats the format, and every call the other facts, or a discard could lose them.
+    body = { ...body, beganIn: this.origin.format };
     if ('key' in body) {
       const [{ version }, worker] = [this, this.#workerVersion];
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
-      body.firstFormat = this.origin.format;
       if (this.history.build !== undefined) body.build = this.history.build;
     }
     const text = encode(body);

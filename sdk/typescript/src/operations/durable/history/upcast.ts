@@ -1,27 +1,32 @@
 /**
- * Reads a history that began in an earlier format as one of the current format. No other module knows the earlier notes.
+ * Reads a history that began in an earlier format. No other module knows the fields that those had.
  *
- * Steps, waits, model calls and outcomes have never changed. Only the notes on other jobs are translated, in memory. They
- * keep their numbers, so the stored history stays as it is. This module does no I/O.
+ * Steps, waits, model calls and outcomes have never changed. Only the notes on other jobs before format 5 are translated,
+ * in memory and under their own numbers. The translation reads only the *old records*, which precede the first with a
+ * `beganIn`, so it stays the same as the history grows.
+ *
+ * This module does no I/O. sdk/fixtures/upcast.json specifies it for both SDKs.
  */
 
 import type { Task } from '../../tasks.js';
-import { type Body, HANDLER, History, type HistoryRecord, isStart, timeoutsOf } from './rules.js';
+import { type Body, FORMAT, History, type HistoryRecord, isStart, timeoutsOf } from './rules.js';
 
-/** The format in which this SDK stores every history that it writes to. */
-export const FORMAT = 6;
 const NEVER = 1_000_000; // exceeds the number of any record
+// Beyond either, the worker of a plain queue wrote no further notes on other jobs.
+const HALF_OF_RECORDS = 5000;
+const HALF_OF_BYTES = 8 << 20;
+const UNUSED_FIELDS = ['forgetsAfter', 'restoredBy', 'raised']; // of notes that only the translation reads
 
-/** What the first worker of a history left out, and a replay must therefore not expect. */
+/** What the first workers of a history have left out, and a replay must therefore not expect. */
 export class Origin {
   /**
    * @param format The format in which the history began.
-   * @param mayPoll Whether it began in a plain queue, whose handler could poll a job with `RetryLater` after a step.
-   * @param jobIds The jobs that its notes name by an ID which no step has returned.
+   * @param lastOldRecord The number of the last record that may follow an unrecorded wait for a job, or 0.
+   * @param jobIds The jobs that the old notes name by an ID which no step has returned.
    */
   constructor(
     readonly format = FORMAT,
-    readonly mayPoll = false,
+    readonly lastOldRecord = 0,
     readonly jobIds: ReadonlySet<string> = new Set(),
   ) {}
 
@@ -30,146 +35,221 @@ export class Origin {
     return this.format < 5;
   }
 
+  /** Whether it began in a plain queue, where a routine could throw to look at a job again after a timeout. */
+  get mayPoll(): boolean {
+    return this.format < 4;
+  }
+
+  /** Whether it has no records of the model calls to the meter's further servers. */
   get lacksFurtherServers(): boolean {
     return this.format < 4;
   }
 }
 
-/** Returns the records of a history in the current format. */
+/**
+ * Returns the records of a history in the current format, and its origin.
+ *
+ * @param records Those that are stored, in the order of their numbers.
+ * @param imported The numbers of those that were appended before an import.
+ */
 export function upcast(
   records: readonly HistoryRecord[],
   imported: ReadonlySet<number>,
-  { isHalfFull }: { isHalfFull: boolean },
-): { records: HistoryRecord[]; origin: Origin } {
-  const history = new History();
-  records.forEach((record) => history.add(record));
-  const first = history.firstCall()?.body;
-  const hasEarlierNote = records.some((each) => !('deadline' in each.body) && jobsIn(each).length > 0);
-  const format = first ? (first.firstFormat ?? ('job' in first ? 2 : 1)) : hasEarlierNote ? 4 : FORMAT;
-  if (format >= 5) return { records: [...records], origin: new Origin(format) };
-  const isPlain = first !== undefined && !('agent' in first);
-  const notes = new Notes(history, records, isPlain, isPlain && isHalfFull);
-  const named = new Set<string>();
-  for (const [routine, byJob] of notes.facts) {
-    for (const [jobId, facts] of byJob) {
-      notes.translate(routine, jobId, facts);
-      if (!imported.has(facts.at(-1)!.number) && !notes.sent.has(jobId)) named.add(jobId);
-    }
-  }
+): { records: readonly HistoryRecord[]; origin: Origin } {
+  const firstNew = records.find(({ body }) => 'beganIn' in body);
+  const old = records.filter(({ number }) => number < (firstNew?.number ?? NEVER));
+  const origin = new Origin(firstNew?.body.beganIn ?? firstFormat(old));
+  if (!origin.lacksResults || old.length === 0) return { records, origin };
+  const notes = new OldNotes(old, origin);
+  const bodies = notes.translate();
   return {
-    records: records.map((each) => ({ ...each, body: notes.bodies.get(each.number) ?? each.body })),
-    origin: new Origin(format, isPlain, named),
+    records: records.map((each) => ({ ...each, body: bodies.get(each.number) ?? each.body })),
+    origin: new Origin(origin.format, old.at(-1)!.number, notes.unsentIds(imported)),
   };
 }
 
-function jobsIn({ body }: HistoryRecord): string[] {
+/** Every call names it from format 3 on, and has a `job` from format 2 on. Without a call, the notes tell. */
+function firstFormat(old: readonly HistoryRecord[]): number {
+  const call = old.find(({ body }) => 'key' in body)?.body;
+  if (call) return (call.firstFormat as number | undefined) ?? ('job' in call ? 2 : 1);
+  const fields = new Set(old.flatMap(({ body }) => Object.keys(body)));
+  if (fields.has('awaits') || fields.has('misses')) return 5;
+  return fields.has('child') || fields.has('timeouts') ? 4 : FORMAT;
+}
+
+/** Returns the IDs of the jobs that an old record is about. */
+function jobsIn(body: Body): string[] {
+  if (body.child !== undefined) return [body.child];
   if ('deadline' in body) {
-    const job = /^\S+ \S+ (.*)#/.exec(body.deadline as string)?.[1];
-    return job && !job.startsWith('step ') ? [job] : [];
+    // It is "TASK ATTEMPT JOB#CALL", unless it is that of a gather.
+    const jobId = /^\S+ \S+ (.+)#/.exec(body.deadline as string)?.[1];
+    return jobId === undefined ? [] : [jobId];
   }
-  if (body.child !== undefined && !('awaits' in body)) return [body.child];
   return Object.keys({ ...(body.timeouts as object), ...(body.open as object) });
 }
 
-class Notes {
-  readonly bodies = new Map<number, Body>();
-  readonly facts = new Map<number, Map<string, HistoryRecord[]>>();
-  readonly sent = new Map<string, HistoryRecord[]>();
-  readonly #starts = new Map<number, HistoryRecord>();
+/** Returns the ID of a job, if the record is the outcome of the step that has sent it. */
+function sentJob({ name, body }: HistoryRecord): string | undefined {
+  if (!(name?.startsWith('send:') && 'value' in body)) return undefined;
+  const value: unknown = JSON.parse(body.value as string);
+  return Array.isArray(value) && value.length > 0 ? String(value[0]) : undefined;
+}
+
+/** One routine's waits for one job, as far as their notes have been translated. */
+interface Waits {
+  jobId: string;
+  /** The job's name in the current format. */
+  name: string;
+  /** The number of the last wait that has a note. */
+  calls: number;
+  /** Whether a caller has given up. That was noted only once, so the later numbers are unknown. */
+  hasGivenUp: boolean;
+  /** Whether the routine has gone on beside a wait since the job's last ending. */
+  isOpen: boolean;
+  /** The void failure whose turn the next ending takes. */
+  replaced?: HistoryRecord | undefined;
+}
+
+/** The notes on other jobs among the old records of a history. */
+class OldNotes {
+  readonly #history = new History();
+  readonly #origin: Origin;
+  readonly #hasLostEndings: boolean;
+  /** The routine of each start. */
+  readonly #routines = new Map<number, number>();
+  /** By routine and job ID. */
+  readonly #notes = new Map<number, Map<string, HistoryRecord[]>>();
   readonly #endings = new Map<string, HistoryRecord[]>();
+  readonly #sends = new Map<string, HistoryRecord[]>();
+  /** The number of the note with which a routine's trial began. */
+  readonly #trials = new Map<number, number>();
+  /** By routine, the IDs of the failed tasks whose errors it has thrown. */
+  readonly #raised = new Map<number, string[]>();
+  readonly #bodies = new Map<number, Body>();
 
-  constructor(
-    private readonly history: History,
-    records: readonly HistoryRecord[],
-    private readonly isPlain: boolean,
-    private readonly hasLostEndings: boolean,
-  ) {
-    for (const each of records) {
-      const { body, name } = each;
-      if (isStart(each)) this.#starts.set(each.number, each);
-      for (const jobId of jobsIn(each))
-        this.facts.getOrInsert(each.parent, new Map()).getOrInsert(jobId, []).push(each);
-      if (body.child !== undefined) this.#endings.getOrInsert(body.child, []).push(each);
-      const sent: unknown = name?.startsWith('send:') && 'value' in body && JSON.parse(body.value as string);
-      if (Array.isArray(sent) && sent.length > 0) this.sent.getOrInsert(String(sent[0]), []).push(each);
-    }
+  constructor(old: readonly HistoryRecord[], origin: Origin) {
+    const count = old.reduce((sum, { continuations }) => sum + 1 + continuations, 0);
+    const bytes = old.reduce((sum, { size }) => sum + size, 0);
+    this.#origin = origin;
+    this.#hasLostEndings = origin.mayPoll && (count > HALF_OF_RECORDS || bytes > HALF_OF_BYTES);
+    old.forEach((record) => this.#index(record));
   }
 
-  #name(routine: number, jobId: string): string {
-    for (let beganAt = NEVER; ;) {
-      const outcome = this.sent.get(jobId)?.find(({ parent, number }) => parent === routine && number < beganAt);
-      if (outcome) return `step ${outcome.ends}`;
-      const start = this.#starts.get(routine);
-      if (routine === HANDLER || start === undefined) return jobId;
-      beganAt = routine;
-      routine = start.parent;
-    }
+  #index(record: HistoryRecord): void {
+    const { number, parent, body } = record;
+    this.#history.add(record);
+    if (isStart(record)) this.#routines.set(number, parent);
+    for (const jobId of jobsIn(body)) this.#notes.getOrInsert(parent, new Map()).getOrInsert(jobId, []).push(record);
+    if (body.child !== undefined) this.#endings.getOrInsert(body.child, []).push(record);
+    const sent = sentJob(record);
+    if (sent !== undefined) this.#sends.getOrInsert(sent, []).push(record);
+    if ('forgetsAfter' in body) this.#trials.getOrInsert(parent, number);
+    if ('raised' in body) this.#raised.getOrInsert(parent, []).push(...(body.raised as string[]));
+    if (UNUSED_FIELDS.some((field) => field in body)) this.#bodies.set(number, {});
   }
 
-  translate(routine: number, jobId: string, facts: readonly HistoryRecord[]): void {
-    const name = this.#name(routine, jobId);
-    const trial = this.history.notesIn(routine, 'forgetsAfter')[0]?.number ?? NEVER;
-    let calls = 0;
-    let hasGivenUp = false;
-    let wasOpen = false;
-    let replaced: HistoryRecord | undefined;
-    for (const [at, note] of facts.entries()) {
-      const old = note.body;
-      const body = this.bodies.getOrInsert(note.number, {});
-      if ('deadline' in old) {
-        Object.assign(body, old, { deadline: (old.deadline as string).replace(` ${jobId}#`, ` ${name}#`) });
-      } else if ('child' in old) {
-        for (const field of ['child', 'task', 'isReference']) if (field in old) body[field] = old[field];
-        const place = replaced ?? note;
-        const later = facts.slice(at + 1).find((each) => !('deadline' in each.body));
-        if (note.number > trial) continue;
-        if ((old.task as Task).state !== 'SUCCEEDED') {
-          const until = this.#answersUntil(note, place, later);
-          if (until === undefined) {
-            replaced = place;
-            continue;
-          }
-          body.answersUntil = until;
-        }
-        calls++;
-        Object.assign(body, { awaits: name, call: hasGivenUp ? 0 : calls, ordered: wasOpen || !!place.body.ordered });
-        if (replaced) body.turn = replaced.number;
-        replaced = undefined;
-        wasOpen = false;
+  /** Returns `Origin.jobIds`. An ID from before an import may now belong to an unrelated job. */
+  unsentIds(imported: ReadonlySet<number>): Set<string> {
+    const all = this.#notes.values().flatMap((byJob) => byJob);
+    const current = all.filter(([, notes]) => !imported.has(notes.at(-1)!.number)).map(([jobId]) => jobId);
+    return new Set(current).difference(this.#sends);
+  }
+
+  /** Returns the new bodies by the numbers of their notes. */
+  translate(): ReadonlyMap<number, Body> {
+    for (const [routine, byJob] of this.#notes) {
+      for (const [jobId, notes] of byJob) this.#translateJob(routine, jobId, notes);
+    }
+    return this.#bodies;
+  }
+
+  #translateJob(routine: number, jobId: string, notes: readonly HistoryRecord[]): void {
+    const name = this.#name(routine, jobId, notes[0]!.number);
+    const waits: Waits = { jobId, name, calls: 0, hasGivenUp: false, isOpen: false };
+    for (const note of notes) {
+      if ('deadline' in note.body) {
+        const deadline = (note.body.deadline as string).replace(` ${jobId}#`, ` ${name}#`);
+        this.#bodies.set(note.number, { ...note.body, deadline });
+      } else if ('child' in note.body) {
+        const later = notes.find(({ number, body }) => number > note.number && !('deadline' in body));
+        this.#translateEnding(note, waits, later);
       } else {
-        const misses = (body.misses ??= {}) as Record<string, unknown>;
-        body.ordered = Boolean(old.ordered);
-        const timeouts = (old.timeouts as Record<string, [number, number]>)[jobId];
-        if (timeouts) {
-          calls = timeouts[1];
-          misses[timeoutsOf(name)] = [...timeouts, null];
-        }
-        const seconds = (old.open as Record<string, number>)[jobId];
-        if (seconds === undefined) continue;
-        replaced = undefined;
-        wasOpen = true;
-        body.notBefore = { ...(body.notBefore as object), [name]: this.#firstSeen(jobId, note) };
-        if (seconds) {
-          hasGivenUp = true;
-          misses[name] = [calls + 1, calls + 1, seconds];
-        }
+        this.#translateMisses(note, waits);
       }
     }
   }
 
-  #answersUntil(failure: HistoryRecord, place: HistoryRecord, later: HistoryRecord | undefined): number | undefined {
-    const raised = this.history.notesIn(failure.parent, 'raised').flatMap(({ body }) => body.raised as string[]);
-    if (raised.includes((failure.body.task as Task).id)) return undefined;
-    if (later && later.generation !== failure.generation && this.isPlain) return undefined;
-    const records = this.history.recordsIn(failure.parent);
-    const marker = records.find(({ body }) => 'upcast' in body)?.number ?? NEVER;
-    const end = Math.min(later?.number ?? NEVER, marker);
-    const between = records.filter(({ number, body }) => 'key' in body && place.number < number && number < end);
-    return (later ? between.findLast(isStart) : between.at(-1))?.number;
+  /** Returns the name that `RecordedResults.nameOf` gives a job in a wait before a record. */
+  #name(routine: number, jobId: string, before: number): string {
+    const outcome = this.#sends.get(jobId)?.find(({ parent, number }) => parent === routine && number < before);
+    if (outcome) return `step ${outcome.ends}`;
+    const enclosing = this.#routines.get(routine);
+    return enclosing === undefined ? jobId : this.#name(enclosing, jobId, routine);
   }
 
+  /** Without `awaits`, an ending answers no wait, and only stands in for a job that has been deleted. */
+  #translateEnding(note: HistoryRecord, waits: Waits, later: HistoryRecord | undefined): void {
+    const { child, task, isReference } = note.body;
+    const body: Body = { child, task, ...(isReference !== undefined && { isReference }) };
+    this.#bodies.set(note.number, body);
+    if (note.number > (this.#trials.get(note.parent) ?? NEVER)) return; // nothing has acted on it
+    const place = waits.replaced ?? note;
+    if ((task as Task).state !== 'SUCCEEDED') {
+      const until = this.#answersUntil(note, place, later);
+      if (until === undefined) {
+        waits.replaced = place;
+        return;
+      }
+      body.answersUntil = until;
+    }
+    waits.calls++;
+    body.awaits = waits.name;
+    body.call = waits.hasGivenUp ? 0 : waits.calls; // only that wait may give up the note's turn
+    body.ordered = waits.isOpen || place.body.ordered === true;
+    if (waits.replaced) body.turn = waits.replaced.number;
+    else if (!waits.isOpen) body.unplaced = true; // a later worker may have written it after the calls that depend on it
+    waits.replaced = undefined;
+    waits.isOpen = false;
+  }
+
+  /**
+   * Returns the last call before which a wait gets a failure, or `undefined` if the routine has since ignored it.
+   *
+   * `later` is the routine's next note on the job. In a plain queue, each retry has read a failed job again.
+   */
+  #answersUntil(failure: HistoryRecord, place: HistoryRecord, later: HistoryRecord | undefined): number | undefined {
+    const isReopened = this.#origin.mayPoll && later !== undefined && later.generation !== failure.generation;
+    if (isReopened || this.#raised.get(failure.parent)?.includes((failure.body.task as Task).id)) return undefined;
+    const following = this.#history.recordsIn(failure.parent).filter(({ number }) => number > place.number);
+    if (later === undefined) return following.findLast(({ body }) => 'key' in body)?.number;
+    // Only a start has made a failure final.
+    return following.findLast((each) => isStart(each) && each.number < later.number)?.number;
+  }
+
+  /** Adds what a note says about one job's `timeouts`, and about its wait that was `open`. */
+  #translateMisses(note: HistoryRecord, waits: Waits): void {
+    const body = this.#bodies.getOrInsert(note.number, { ordered: note.body.ordered === true, misses: {} });
+    const misses = body.misses as Record<string, unknown>;
+    const timeouts = (note.body.timeouts as Record<string, [first: number, last: number]>)[waits.jobId];
+    if (timeouts !== undefined) {
+      waits.calls = timeouts[1];
+      misses[timeoutsOf(waits.name)] = [...timeouts, null];
+      if (!waits.isOpen) body.unplaced = true;
+    }
+    const seconds = (note.body.open as Record<string, number>)[waits.jobId];
+    if (seconds === undefined) return;
+    waits.replaced = undefined;
+    waits.isOpen = true;
+    body.notBefore = { ...body.notBefore, [waits.name]: this.#firstSeen(waits.jobId, note) };
+    if (seconds > 0) {
+      waits.hasGivenUp = true;
+      misses[waits.name] = [waits.calls + 1, waits.calls + 1, seconds];
+    }
+  }
+
+  /** Returns the number of the note at which any routine has seen the end of a job that was open. */
   #firstSeen(jobId: string, opened: HistoryRecord): number {
     const seen = this.#endings.get(jobId)?.find(({ number }) => number > opened.number);
-    return seen?.number ?? (this.hasLostEndings ? opened.number : NEVER);
+    return seen?.number ?? (this.#hasLostEndings ? opened.number : NEVER);
   }
 }

@@ -33,12 +33,13 @@ export interface Child {
 }
 
 /** Returns whether a history has no room for a job's result, so that it only refers to that. */
-export function needsReference({ isHalfFull }: Store, { state, outcome }: Task): boolean {
+function needsReference({ isHalfFull }: Store, { state, outcome }: Task): boolean {
   return isHalfFull && state === 'SUCCEEDED' && toJson(outcome ?? null).length > SMALL_RESULT_CHARACTERS;
 }
 
 /** Returns the fields of a note that has a job's ending, or that refers to its result. */
-export function endingFields(jobId: string, ended: Task, isReference: boolean): Body {
+export function endingFields(store: Store, jobId: string, ended: Task): Body {
+  const isReference = needsReference(store, ended);
   const ofSuccess = isReference ? OF_REFERENCE : OF_SUCCESS;
   const names = ended.state === 'SUCCEEDED' ? ofSuccess : OF_FAILURE;
   const task = structuredClone(Object.fromEntries(Object.entries(ended).filter(([name]) => names.includes(name))));

@@ -3,18 +3,20 @@
 import { setImmediate } from 'node:timers/promises';
 import { isRunstateError, LeaseLostError, NotFoundError, type RunstateError } from '../../../errors.js';
 import { now, sleep } from '../../../runtime/clock.js';
-import { LinkedController, withController } from '../../../runtime/signals.js';
+import { LinkedController, whenAborted, withController } from '../../../runtime/signals.js';
 import { classify } from '../../consuming/verdicts.js';
 import { isUnfinished, type Task } from '../../tasks.js';
 import { describe, type Description, rebuild } from '../history/exceptions.js';
 import { refuseIfEnded } from '../engine/gate.js';
+import type { Contender, Rank } from '../state/gaps.js';
+import { isPolled } from '../state/polls.js';
+import { hasSucceeded, missesOf, type RecordedResults } from '../state/recorded-results.js';
 import { regions } from '../state/regions.js';
 import type { NotedCall, Routine } from '../state/routines.js';
 import { type HistoryRecord, timeoutsOf } from '../history/rules.js';
 import { stopAtLastResult, stopChecking, takeTurn, TIMEOUT_MARGIN_MS, waitForTurn } from '../engine/turns.js';
-import { checkAccess, type Child, endingFields, loadResult, needsReference, taskOf } from './children.js';
+import { checkAccess, type Child, endingFields, loadResult, taskOf } from './children.js';
 import { block, isLate, withJobWait } from './job-waits.js';
-import { hasSucceeded, missesOf, type RecordedResults } from './recorded-results.js';
 
 /** Returns how a job has ended, or `undefined` if it has not within `ms`. */
 export function endingOf(routine: Routine, child: Child, ms: number, signal?: AbortSignal): Promise<Task | undefined> {
@@ -32,6 +34,7 @@ class RecordedCall {
   readonly #timedNumber: number;
   readonly #answered = new LinkedController();
   #answer: { ending: HistoryRecord; written: Promise<unknown> } | undefined;
+  #contender: Contender | undefined;
 
   constructor(
     private readonly routine: Routine,
@@ -39,7 +42,7 @@ class RecordedCall {
     private readonly ms: number,
     private readonly signal: AbortSignal | undefined,
   ) {
-    this.#results = routine.results as RecordedResults;
+    this.#results = routine.results;
     this.#call = { kind: 'result', name: child.id };
     const { origin } = routine.execution.store;
     this.#name = [child.latestId, child.id].find((id) => origin.jobIds.has(id)) ?? this.#results.nameOf(child.id);
@@ -52,9 +55,17 @@ class RecordedCall {
   async run(): Promise<Task | undefined> {
     const results = this.#results;
     const timeout = results.findMiss(timeoutsOf(this.#name), this.#timedNumber);
-    if (timeout) return void (await this.#takeTurn(timeout));
+    if (timeout) {
+      const late = await this.#findLateEnding(timeout);
+      await this.#takeTurn(timeout);
+      const task = late && (await this.#taskOf(late));
+      if (task) results.noteReturned(late, task);
+      return task;
+    }
     const giveUp = results.findMiss(this.#name, this.#number);
-    if (giveUp) await this.#region.track(this.#outlast(missesOf(giveUp)[this.#name]![2]!));
+    if (giveUp && !(await this.#findLateEnding(giveUp))) {
+      await this.#region.track(this.#outlast(missesOf(giveUp)[this.#name]![2]!));
+    }
     for (let ending; (ending = results.findEnding(this.#name, this.#number));) {
       if (hasSucceeded(ending) || (await this.#isCurrent(ending))) return this.#replay(ending);
     }
@@ -66,6 +77,7 @@ class RecordedCall {
       return await this.#waitLive(remove, giveUp !== undefined);
     } finally {
       remove();
+      this.#stopContending();
     }
   }
 
@@ -83,16 +95,34 @@ class RecordedCall {
 
   /** Returns whether a failure still counts. If nothing has followed it, it gives way to a retry. */
   async #isCurrent(failure: HistoryRecord): Promise<boolean> {
-    const { routine } = this;
     if (this.#results.isHandled(failure)) return true;
-    try {
-      const { id } = await this.#region.track(this.child.read(routine.execution.job.signal));
-      if (id !== (failure.body.task as Task | undefined)?.id) this.#results.forget(failure);
-    } catch (error) {
-      // The first run met no error here, so the handler must not get one.
-      if (!(error instanceof NotFoundError)) throw routine.interrupt(error);
+    const task = await this.#readAgain();
+    if (task && task.id !== (failure.body.task as Task | undefined)?.id) {
+      this.#results.forget(failure);
+      this.routine.noteReturned(failure);
     }
     return this.#results.isValid(failure);
+  }
+
+  /** Returns the ending that replaces a miss, because the routine polls the job. */
+  async #findLateEnding(miss: HistoryRecord): Promise<HistoryRecord | undefined> {
+    const { store, check } = this.routine.execution;
+    const late = this.#results.findLateEnding(this.#name, this.#number);
+    if (late || check || !isPolled(store, miss)) return late;
+    const task = await this.#readAgain();
+    if (task === undefined || isUnfinished(task) || !isPolled(store, miss)) return undefined;
+    const fields = endingFields(store, this.child.id, task);
+    return this.#writing(() => this.#results.recordLateEnding(this.#name, this.#number, fields));
+  }
+
+  /** Returns the present state of a job that has a note, or `undefined` if it has been deleted. */
+  async #readAgain(): Promise<Task | undefined> {
+    try {
+      return await this.#region.track(this.child.read(this.routine.execution.job.signal));
+    } catch (error) {
+      if (error instanceof NotFoundError) return undefined;
+      throw this.routine.interrupt(error); // the first run met no error here, so the handler must not get one
+    }
   }
 
   async #replay(ending: HistoryRecord): Promise<Task> {
@@ -115,15 +145,31 @@ class RecordedCall {
       throw error;
     }
     if (!routine.execution.store.imported.has(ending.number)) return taskOf(routine, child, ending);
-    const task = await taskOf(routine, child, ending, child.id);
-    return { ...task, id: child.id, mailboxId: child.mailboxId ?? task.mailboxId };
+    return this.#withNewIds(await taskOf(routine, child, ending, child.id));
   }
 
+  /** Returns a task from before an import with the IDs that it has now. */
+  #withNewIds(task: Task): Task {
+    return { ...task, id: this.child.id, mailboxId: this.child.mailboxId ?? task.mailboxId };
+  }
+
+  /** Returns the note in its turn, or else the copy that has taken its place. */
   async #takeTurn(note: HistoryRecord): Promise<HistoryRecord> {
-    await this.#region.track(takeTurn(this.routine, note, this.#call));
-    const returned = this.#writing(() => this.#results.passTurn(note));
-    stopAtLastResult(this.routine, this.#call);
+    const { routine } = this;
+    const turn = 'unplaced' in note.body ? this.#takeUnrecordedTurn(note) : takeTurn(routine, note, this.#call);
+    await this.#region.track(turn);
+    const isOutOfTurn = this.#results.isOutOfTurn(note);
+    routine.noteReturned(note);
+    const returned = isOutOfTurn ? this.#writing(() => this.#moveHere(note)) : note;
+    stopAtLastResult(routine, this.#call);
     return returned;
+  }
+
+  /** The copy of a note no longer counts as imported, so it must have the present IDs. */
+  #moveHere(note: HistoryRecord): HistoryRecord {
+    const task = note.body.task as Task | undefined;
+    if (!task || !this.routine.execution.store.imported.has(note.number)) return this.#results.moveHere(note);
+    return this.#results.moveHere(note, { child: this.child.id, task: this.#withNewIds(task) });
   }
 
   // ------------------------------------------------------------------ live work
@@ -135,6 +181,7 @@ class RecordedCall {
       await this.#region.track(waitForTurn(routine, this.#results.liveFrom(this.#name), this.#call, signal));
       refuseIfEnded(routine, this.#call);
       if (routine.execution.check) throw stopChecking(routine, this.#call);
+      if (this.#results.gaps.exist) this.#contend();
       found = await this.#lookUp();
     } catch (error) {
       if (!signal?.aborted || routine.isClosed) throw error;
@@ -144,7 +191,10 @@ class RecordedCall {
       }
     }
     // During a replay, a new note is placed before the awaited record. So it is written and returned in one turn.
-    if (routine.replay.awaited && this.#answer === undefined) await this.#region.track(setImmediate());
+    if (routine.replay.awaited && this.#answer === undefined) {
+      const endedAt = isRunstateError(found) ? undefined : found?.endedAt;
+      await this.#region.track(this.#letEarlierOnesPass({ endedAt: endedAt ? Date.parse(endedAt) : 0, note: 0 }));
+    }
     const isOwn = this.#answer === undefined;
     // In a closed routine, no call can follow.
     if (isOwn && !routine.isClosed) this.#write(found);
@@ -186,7 +236,10 @@ class RecordedCall {
     const task = await withJobWait(routine, options, (wait) =>
       withController([this.signal, this.#answered.signal, wait.released.signal], async ({ signal }) => {
         let task = await this.#region.track(child.read(signal));
-        if (isUnfinished(task)) task = await block(wait, [{ taskId: task.id }], child.poll(wait, signal));
+        if (isUnfinished(task)) {
+          this.#stopContending();
+          task = await block(wait, [{ taskId: task.id }], child.poll(wait, signal));
+        }
         return isUnfinished(task) || isLate(wait, task) ? undefined : task;
       }),
     );
@@ -199,7 +252,7 @@ class RecordedCall {
     if (found === undefined) return this.#noteMiss(timeoutsOf(this.#name), this.#timedNumber, false);
     if (isRunstateError(found))
       return this.#writing(() => results.recordError(this.#name, this.#number, describe(found)));
-    const fields = endingFields(this.child.id, found, needsReference(this.routine.execution.store, found));
+    const fields = endingFields(this.routine.execution.store, this.child.id, found);
     this.#writing(() => results.recordEnding(this.#name, fields));
   }
 
@@ -219,6 +272,55 @@ class RecordedCall {
     if (isRunstateError(found)) throw found;
     if (answer && found) this.#results.noteReturned(answer.ending, found);
     return found;
+  }
+
+  // ------------------------------------------------------------------ races that an upcast history has not recorded
+
+  /** Like `takeTurn`, for an upcast note that the calls before it may depend on. */
+  async #takeUnrecordedTurn(note: HistoryRecord): Promise<void> {
+    const { routine } = this;
+    await waitForTurn(routine, routine.replay.dueCallBefore(note) ?? note, this.#call);
+    this.#contend();
+    await this.#letEarlierOnesPass({ endedAt: 0, note: note.number }).finally(() => this.#stopContending());
+  }
+
+  /** Holds up the parallel waits that have no recorded turn, unless they are known to come first. */
+  #contend(): void {
+    if (this.routine.hasBranches) this.#contender = this.#results.gaps.enter(this.#name);
+  }
+
+  #stopContending(): void {
+    if (this.#contender) this.#results.gaps.leave(this.#contender);
+    this.#contender = undefined;
+  }
+
+  /** Waits for a turn of its own. A contender first lets the replay go as far as it can, and the lower ranks return. */
+  async #letEarlierOnesPass(rank: Rank): Promise<void> {
+    const { routine } = this;
+    const contender = this.#contender;
+    if (contender === undefined) return setImmediate();
+    contender.rank = rank;
+    contender.ranked.resolve();
+    if (this.#results.gaps.isGuess(contender)) this.#warnOfGuess();
+    for (;;) {
+      const { awaited } = routine.replay;
+      await setImmediate();
+      if (awaited === undefined || routine.isClosed || this.#answer) return;
+      if (routine.replay.awaited !== awaited) continue;
+      const ahead = this.#results.gaps.aheadOf(rank);
+      if (ahead === undefined) return;
+      await Promise.race([ahead, whenAborted(this.#answered.signal)]);
+    }
+  }
+
+  #warnOfGuess(): void {
+    const { space, taskId, delivery } = this.routine.execution.job;
+    space.session.warnOnce(
+      `job ${taskId} began under an SDK that did not record which of the jobs that it waited for ended first. It now ` +
+        'gets their results in the order in which they ended, which can differ from its first run. If they raced, ' +
+        `check its outcome with \`runstate explain ${taskId} --content\`.`,
+      `unrecorded race ${delivery.mailboxId}`,
+    );
   }
 
   /** Ends the attempt if the history is full. */

@@ -12,6 +12,7 @@ import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
 import { DateWatch } from '../warnings/dates.js';
 import { digest, type Made, type Unmatched } from '../warnings/divergence.js';
 import { Embeddings } from '../history/embeddings.js';
+import { RecordedResults } from './recorded-results.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { Restart } from './restarts.js';
 import { type Body, HANDLER, type HistoryRecord, Replay } from '../history/rules.js';
@@ -133,16 +134,6 @@ export interface NotedCall extends Made {
 /** How the function of a routine has ended by itself. A step has "failed" once no further try follows its error. */
 export type Ending = 'returned' | 'threw' | 'failed';
 
-/** What one pass through a routine knows of other jobs. A method that appends a note throws if the history is full. */
-export interface Results {
-  /** Notes the job that a step has sent. */
-  noteSent(jobId: string, outcome: HistoryRecord): void;
-  /** Call this before each record of the routine, and if the job pauses while the routine waits for a job. */
-  write(): void;
-  /** Call this once the routine has thrown. */
-  afterError(error: unknown, isRefusal: boolean): void;
-}
-
 /** The durable part of an `Attempt`, which all its routines share. */
 export class Execution {
   /** Decides how it ends. */
@@ -244,7 +235,7 @@ export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
   readonly embeddings: Embeddings;
-  readonly results: Results;
+  readonly results: RecordedResults;
   /** Those of budgets, for its own unrecorded calls. */
   readonly refusals = new Refusals();
   /** How its function has ended, unless that is running or was interrupted. */
@@ -269,14 +260,13 @@ export class Routine {
   /** @param key The idempotency key of a step. */
   constructor(
     readonly execution: Execution,
-    RoutineResults: new (routine: Routine) => Results,
     readonly number = HANDLER,
     readonly name = '',
     readonly key = '',
     readonly parent?: Routine,
   ) {
-    this.results = new RoutineResults(this);
     this.replay = new Replay(execution.store.history, number);
+    this.results = new RecordedResults(execution.store, number, this.replay, parent?.results, () => this.hasBranches);
     this.tools = new ToolWatch(execution.settings.repeatableTools);
     this.embeddings = new Embeddings(execution.store, number);
     execution.replays.set(number, this.replay);
@@ -285,6 +275,11 @@ export class Routine {
   /** This routine and those that enclose it. */
   get lineage(): Routine[] {
     return [this, ...(this.parent?.lineage ?? [])];
+  }
+
+  /** The numbers of this routine and of those that enclose it. */
+  get numbers(): number[] {
+    return this.lineage.map(({ number }) => number);
   }
 
   /** Whether its function has thrown an error of its own. */

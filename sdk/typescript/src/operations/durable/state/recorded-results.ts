@@ -8,11 +8,10 @@
 import { RetryLater } from '../../consuming/delays.js';
 import { failedJobIds } from '../../consuming/verdicts.js';
 import type { Task } from '../../tasks.js';
-import { findUnread } from '../engine/early-errors.js';
 import type { Description } from '../history/exceptions.js';
-import type { Results, Routine } from '../state/routines.js';
-import { type Body, type HistoryRecord, placeOf, timeoutsOf } from '../history/rules.js';
+import { type Body, type HistoryRecord, placeOf, type Replay, timeoutsOf } from '../history/rules.js';
 import type { Store } from '../history/store.js';
+import { Gaps } from './gaps.js';
 
 const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a replay repeats
 
@@ -49,7 +48,9 @@ function add<K, V>(sets: Map<K, Set<V>>, key: K, value: V): void {
 }
 
 /** The notes of one pass through a routine. */
-export class RecordedResults implements Results {
+export class RecordedResults {
+  /** The waits that an upcast history lacks. */
+  readonly gaps: Gaps;
   /** The endings that have reached a caller. */
   readonly #returned = new Set<HistoryRecord>();
   /** Those of failed jobs, by the ID that their caller got. */
@@ -62,20 +63,23 @@ export class RecordedResults implements Results {
   readonly #misses = new Map<string, Set<HistoryRecord>>();
   readonly #unwritten = new Map<string, Misses>();
   readonly #void = new Map<string, HistoryRecord>();
-  readonly #notBefore = new Map<string, number>();
   readonly #store: Store;
-  #hasGaps: boolean;
 
-  constructor(private readonly routine: Routine) {
-    this.#store = routine.execution.store;
-    const valid = new Set(this.#store.history.validIn(routine.number));
+  /** @param parent The notes of the routine around this one. */
+  constructor(
+    store: Store,
+    private readonly routine: number,
+    private readonly replay: Replay,
+    private readonly parent: RecordedResults | undefined,
+    private readonly hasBranches: () => boolean,
+  ) {
+    this.#store = store;
+    this.gaps = new Gaps(store, routine, replay);
+    const valid = new Set(store.history.validIn(routine));
     valid.forEach((note) => this.#index(note));
-    for (const note of this.#store.history.notesIn(routine.number, 'awaits')) {
+    for (const note of store.history.notesIn(routine, 'awaits')) {
       if (!valid.has(note)) this.#void.set(note.body.awaits as string, note);
     }
-    this.#hasGaps = this.#store.origin.lacksResults && !valid.values().some(({ body }) => 'upcast' in body);
-    for (const { body } of valid)
-      for (const [name, at] of Object.entries(body.notBefore ?? {})) this.#notBefore.set(name, at as number);
   }
 
   #index(note: HistoryRecord): void {
@@ -95,14 +99,11 @@ export class RecordedResults implements Results {
   }
 
   /** Returns the name of a job in the notes. An import changes its ID, but not the step that has sent it. */
-  nameOf(jobId: string): string {
-    let beganAt = Infinity;
-    for (const { results, number } of this.routine.lineage) {
-      const outcome = (results as RecordedResults).#sent.get(jobId);
-      if (outcome && outcome.number < beganAt) return `step ${outcome.ends}`;
-      beganAt = number; // what an enclosing routine has sent since then depends on timing
-    }
-    return jobId;
+  nameOf(jobId: string, before = Infinity): string {
+    const outcome = this.#sent.get(jobId);
+    if (outcome && outcome.number < before) return `step ${outcome.ends}`;
+    // What an enclosing routine has sent since this one began depends on timing.
+    return this.parent?.nameOf(jobId, this.routine) ?? jobId;
   }
 
   /** Returns the number of a wait that begins now. */
@@ -123,22 +124,31 @@ export class RecordedResults implements Results {
   findEnding(name: string, call: number): HistoryRecord | undefined {
     return [...(this.#endings.get(name) ?? [])].find((note) => {
       const { body, number } = note;
-      if ('answersUntil' in body) return this.routine.replay.findDue(body.answersUntil as number) !== undefined;
+      // This is an upcast failure, whose waits were not counted.
+      if ('answersUntil' in body) return this.replay.findDue(body.answersUntil as number) !== undefined;
       if (body.call === call || ((body.call as number) > call && 'task' in body)) return true;
       // After an import, an ID that a new step has returned can be that of another job in the history.
       const isDoubtful = this.#store.imported.has(number) && name === body.child;
-      return hasSucceeded(note) && !(isDoubtful && this.routine.replay.awaited === undefined);
+      return hasSucceeded(note) && !(isDoubtful && this.replay.awaited === undefined);
     });
   }
 
+  /** Returns the ending with which polls.ts has replaced the miss of a wait. */
+  findLateEnding(name: string, call: number): HistoryRecord | undefined {
+    return this.#endings
+      .get(name)
+      ?.values()
+      .find(({ body }) => 'late' in body && (body.call as number) <= call);
+  }
+
+  /** Returns the record in whose turn a wait without an ending may read its job, unless that is the end of the replay. */
   liveFrom(name: string): HistoryRecord | undefined {
-    const { replay } = this.routine;
-    return this.#hasGaps ? replay.dueAfter(this.#notBefore.get(name) ?? 0) : replay.reopenedAt;
+    return this.gaps.exist ? this.gaps.liveFrom(name) : this.replay.reopenedAt;
   }
 
   /** Returns whether a step or a wait has followed an ending, so that a replay must get it again. */
   isHandled(ending: HistoryRecord): boolean {
-    return this.#store.history.lastStart(this.routine.number) > placeOf(ending);
+    return this.#store.history.lastStart(this.routine) > placeOf(ending);
   }
 
   wasReturned(ending: HistoryRecord): boolean {
@@ -168,14 +178,12 @@ export class RecordedResults implements Results {
       misses.delayMs += endedAt - beganAt;
     }
     // The next record that depends on it is in the history already.
-    if (this.routine.replay.awaited) this.write();
+    if (this.replay.awaited) this.write();
   }
 
+  /** Call this before each record of the routine. Throws `NonRetryableError` if the history is full. */
   write(): void {
-    if (this.#hasGaps && this.#calls.size > 0 && !this.routine.replay.awaited) {
-      this.#hasGaps = false;
-      this.#store.appendNote(this.routine.number, { upcast: true });
-    }
+    if (this.#calls.size > 0) this.gaps.close();
     if (this.#unwritten.size === 0) return;
     const entries = [...this.#unwritten].map(([name, { first, last, seconds }]) => [name, [first, last, seconds]]);
     const hasTimeout = [...this.#unwritten.values()].some(({ seconds }) => seconds === null);
@@ -196,10 +204,15 @@ export class RecordedResults implements Results {
     const ending = this.#append({ ...fields, awaits: name, call: this.#calls.get(name) });
     const written = this.#store.flushed;
     const replaced = this.#void.get(name);
-    if (replaced) this.#store.discard([replaced]);
+    if (replaced) this.#discardVoid(replaced);
     this.#void.delete(name);
     this.#pending.get(name)?.forEach((answer) => answer(ending, written));
     this.#pending.delete(name);
+  }
+
+  /** Records the ending that a polling wait has found. It returns in the turn of that wait's miss. */
+  recordLateEnding(name: string, call: number, fields: Body): HistoryRecord {
+    return this.#append({ ...fields, awaits: name, call, late: true, ordered: false });
   }
 
   /** Records the error of one wait. Another handle for the same job may not get it. */
@@ -210,22 +223,36 @@ export class RecordedResults implements Results {
 
   /** Without branches nothing can race, so a note takes no turn. A replay may then read results in any order. */
   #append(body: Body): HistoryRecord {
-    const { number, hasBranches, replay } = this.routine;
-    const note = this.#store.appendNote(number, { ordered: hasBranches, ...body, ...replay.turnField() });
+    const note = this.#store.appendNote(this.routine, {
+      ordered: this.hasBranches(),
+      ...body,
+      ...this.replay.turnField(),
+    });
     this.#index(note);
     return note;
   }
 
-  /** Passes the turn of a note on. Returns its copy if it has overtaken a record, so that it always does. */
-  passTurn(note: HistoryRecord): HistoryRecord {
-    const { replay } = this.routine;
-    const hasOvertaken = note === replay.overtaking && note !== replay.awaited;
-    this.routine.noteReturned(note);
-    if (!hasOvertaken) return note;
+  /** Returns whether a note that returns now has overtaken a record, or must get a turn that it lacks. */
+  isOutOfTurn(note: HistoryRecord): boolean {
+    if (note === this.replay.awaited) return false;
+    const isUnplaced = 'unplaced' in note.body && this.hasBranches() && this.isValid(note);
+    return isUnplaced || note === this.replay.overtaking;
+  }
+
+  /** Replaces a note that has returned out of turn, so that it always returns at this place. Returns its copy. */
+  moveHere(note: HistoryRecord, changes?: Body): HistoryRecord {
+    const body: Body = { ...note.body, ...changes, ordered: true, voids: [note.number] };
+    delete body.unplaced;
+    delete body.turn;
     this.#unindex(note);
-    const copy = this.#append({ ...note.body, voids: [note.number] });
-    this.#store.discard([note]);
+    const copy = this.#append(body);
+    this.#discardVoid(note);
     return copy;
+  }
+
+  /** An old note stays, or the others would be translated differently. */
+  #discardVoid(note: HistoryRecord): void {
+    if (note.number > this.#store.origin.lastOldRecord) this.#store.discard([note]);
   }
 
   /** Notes that a caller gets an ending, as this task. */
@@ -236,8 +263,10 @@ export class RecordedResults implements Results {
 
   // ------------------------------------------------------------------ forgetting
 
-  isValid(ending: HistoryRecord): boolean {
-    return this.#endings.get(ending.body.awaits as string)!.has(ending);
+  /** Returns whether an ending or a miss has been neither replaced nor forgotten. */
+  isValid(note: HistoryRecord): boolean {
+    if ('awaits' in note.body) return this.#endings.get(note.body.awaits as string)!.has(note);
+    return Object.keys(missesOf(note)).every((name) => this.#misses.get(name)!.has(note));
   }
 
   /** Forgets a failure that nothing has followed, because its job has been retried since. */
@@ -245,13 +274,12 @@ export class RecordedResults implements Results {
     if (!this.isValid(failure)) return;
     this.#unindex(failure);
     this.#store.discard([failure]);
-    this.routine.noteReturned(failure);
   }
 
   /** Lets the next pass wait again for the failures that the routine has thrown, and after its last timeouts. */
-  afterError(error: unknown, isRefusal: boolean): void {
+  afterError(error: unknown, { isRefusal, isEarly }: { isRefusal: boolean; isEarly: boolean }): void {
     const store = this.#store;
-    const { number } = this.routine;
+    const number = this.routine;
     const thrown = failedJobIds(error).flatMap((id) => [...(this.#failures.get(id) ?? [])]);
     const [first] = thrown.sort((a, b) => placeOf(a) - placeOf(b));
     if (first) {
@@ -259,13 +287,10 @@ export class RecordedResults implements Results {
       store.appendNote(number, { voids, reopens: true, turn: first.body.turn ?? first.number });
     }
     if (isRefusal) return;
-    const isPoll = store.origin.mayPoll && error instanceof RetryLater && !findUnread(this.routine);
-    if (isPoll) store.discard(store.history.notesIn(number, 'upcast'));
     const lastReceipt = store.history.recordsIn(number).findLast(({ receives }) => receives)?.number ?? 0;
-    const actedAt = Math.max(isPoll ? 0 : store.history.lastStart(number), lastReceipt);
+    const actedAt = Math.max(store.history.lastStart(number), lastReceipt);
     store.discardTails(store.history.notesIn(number, 'misses').filter((note) => placeOf(note) > actedAt));
     // An early error restarts the job in the same attempt, and a timeout must count through that.
-    if (error instanceof RetryLater || !findUnread(this.routine))
-      store.discard(store.history.notesIn(number, 'deadline'));
+    if (error instanceof RetryLater || !isEarly) store.discard(store.history.notesIn(number, 'deadline'));
   }
 }
