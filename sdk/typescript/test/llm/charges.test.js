@@ -123,7 +123,8 @@ describe('a 429', { concurrency: true }, () => {
       const { send, settled, balance } = await start(t, { tpm });
       const response = Response.json({ error: { message } }, { status: 429, headers });
       await send('POST', CHAT, response, { model: 'large', max_tokens: maxTokens, p: 'the '.repeat(words) });
-      const [{ units, cooldownMs = null }] = settled()[0].quotas;
+      const [{ units }, ...pauseKeys] = settled()[0].quotas;
+      const cooldownMs = pauseKeys.find((each) => each.cooldownMs)?.cooldownMs ?? null;
       assert.deepEqual([units, cooldownMs, await balance()], [tokens, pauseMs, { spent: 0, reserved: 0 }]);
     });
   }

@@ -60,11 +60,11 @@ describe('meter.fetch', { concurrency: true }, () => {
     const quotas = (...units) =>
       ['llm:small:output_tpm', 'llm:tpm', 'llm:rpm'].map((name, index) => ({ name, units: units[index] }));
     assert.deepEqual(acquired(), {
-      quotas: quotas(300, 523, 1),
+      quotas: [...quotas(300, 523, 1), { name: 'llm:model:cooldown', units: 1, key: acquired().quotas[3].key }],
       pools: [{ name: 'llm:concurrency', units: 1 }],
       budgets: ['llm:small', 'llm'].map((name) => ({ name, reserve: String(RESERVATION) })),
     });
-    assert.deepEqual(settled().quotas, quotas(30, 42, 1));
+    assert.deepEqual(settled().quotas, [...quotas(30, 42, 1), { name: 'llm:model:cooldown', units: 1 }]);
     for (const name of ['llm', 'llm:small']) assert.deepEqual(await balance(name), { spent: COST, reserved: 0 });
     assert.doesNotMatch(JSON.stringify(proxy.requests), /private/);
   });
@@ -73,7 +73,7 @@ describe('meter.fetch', { concurrency: true }, () => {
     const estimate = (body) => ({ inputTokens: 100, outputTokens: body.max_tokens });
     const { post, settled } = await start(t, { estimate, refund: false });
     await (await post()).text();
-    assert.deepEqual(settled().quotas, [{ name: 'llm:tpm', units: 600 }]);
+    assert.deepEqual(settled().quotas[0], { name: 'llm:tpm', units: 600 });
     assert.match(refusalOf(await post({ max_tokens: undefined })).message, /^estimate: outputTokens: must be/);
   });
 
@@ -103,7 +103,8 @@ describe('meter.fetch', { concurrency: true }, () => {
     provider.respond = () => new Response('broken', { status: 500 });
     assert.equal((await post()).status, 500);
     assert.deepEqual(await balance('a'), { spent: 0, reserved: 0 });
-    assert.deepEqual(acquired().quotas, [{ name: 'llm:cooldown', units: 1, key: 'a' }]);
+    assert.deepEqual(acquired().quotas[0], { name: 'llm:cooldown', units: 1, key: 'a' });
+    assert.deepEqual(acquired().quotas[2], { name: 'llm:host:cooldown', units: 1, key: 'a:cooldown provider.test' });
   });
 
   it("charges each request's and customer's total in one hold, or none", async (t) => {
@@ -240,7 +241,7 @@ describe('meter.fetch', { concurrency: true }, () => {
     const headers = { 'x-ratelimit-remaining-tokens': '0', 'x-ratelimit-reset-tokens': '50s' };
     provider.respond = () => Response.json({ usage: USAGE }, { headers });
     await (await post()).text();
-    assert.match(refusalOf(await post()).message, /'llm:tpm' is in a cooldown/);
+    assert.match(refusalOf(await post()).message, /'llm:model:cooldown' is in a cooldown/);
     assert.deepEqual(await balance(), { spent: COST, reserved: 0 });
   });
 

@@ -4,10 +4,10 @@ import { startProxy } from '../support/proxy.js';
 import { startServer } from '../support/server.js';
 
 /** Starts a server and a client. `serve` runs a worker, which is stopped before the server when the test `t` ends. */
-export async function start(t, serverOptions) {
+export async function start(t) {
   const workers = [];
   t.after(() => Promise.allSettled(workers.map((worker) => worker.stop())));
-  const server = await startServer(t, serverOptions);
+  const server = await startServer(t);
   const rs = server.client();
   return {
     server,

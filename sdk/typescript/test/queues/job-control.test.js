@@ -146,16 +146,16 @@ describe('job control', { concurrency: true }, () => {
     const { proxied, serve } = await start(t);
     const { proxy, client } = await proxied();
     const reads = () => operations(proxy).filter((route) => route === 'POST /messages/cancellations').length;
-    // The first read stays open until the worker is idle, so that no other is on its way then.
+    // One read follows the failed poll, and one is periodic. Both stay open until the worker is idle, so no other follows.
     const idle = deferred();
-    proxy.fault = withoutLongPoll(nextRequest('/cancellations', idle.promise));
-    const echo = client.queue('echo', () => eventually(reads));
+    proxy.fault = withoutLongPoll(({ path }) => (path.endsWith('/cancellations') ? idle.promise : undefined));
+    const echo = client.queue('echo', () => eventually(() => reads() === 2));
     serve({}, client);
     await echo(1);
     await eventually(() => operations(proxy).filter((route) => route === 'POST /tasks/admit').length > 1);
     idle.resolve();
     await sleep(1000);
-    assert.equal(reads(), 1);
+    assert.equal(reads(), 2);
   });
 
   it('a handle rejects a job of another queue before any change', async (t) => {

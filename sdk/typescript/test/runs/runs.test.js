@@ -18,7 +18,7 @@ describe('runs', { concurrency: true }, () => {
     assert.deepEqual(proxy.requests, []);
     const ids = await Promise.all([nightly.runId(), nightly.runId(), server.client({ run: 'nightly/eu ü?' }).runId()]);
     assert.equal(new Set(ids).size, 1);
-    assert.equal(proxy.requests.length, 1);
+    assert.equal(proxy.requests.filter(({ method }) => method !== 'GET').length, 1);
     assert.notEqual(await rs.runId(), ids[0]);
     assert.deepEqual((await nightly.status()).run, {
       id: ids[0],
@@ -224,7 +224,7 @@ describe('clients', { concurrency: true }, () => {
     const other = rs.withSpace('spc_other');
     assert.deepEqual([other.spaceId, other.holder, rs.spaceId], ['spc_other', rs.holder, server.env.RUNSTATE_SPACE_ID]);
     await assert.rejects(other.run('nightly').runId(), { name: 'AuthError' });
-    assert.equal(proxy.requests[0].path, '/v1/spaces/spc_other/runs/nightly');
+    assert.equal(proxy.requests.at(-1).path, '/v1/spaces/spc_other/runs/nightly');
     assert.equal(await other.withSpace(rs.spaceId).runId(), await rs.runId());
   });
 

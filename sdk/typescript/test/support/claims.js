@@ -9,6 +9,8 @@ export async function startRun(t, options = {}) {
   const proxy = await startProxy(t, server.url);
   const rs = server.client({ endpoints: proxy.url, ...options });
   const rival = await server.client({ worker: 'rival' }).scopes.create();
+  await rs.scope(rival.id).status(); // so that no write has to read the feature level first
+  proxy.requests.length = 0;
   const row = async (key) => {
     const { claims } = await server.http('GET', `/claims?scopeId=${rival.id}&key=${encodeURIComponent(key)}`);
     return claims[0];

@@ -3,8 +3,8 @@ import { describe, it } from 'node:test';
 import { Coalescer } from '../../dist/transport/coalescing.js';
 import { startRun } from '../support/claims.js';
 import { startNode, transportTo } from '../support/nodes.js';
-import { json, nextRequest, startProxy } from '../support/proxy.js';
-import { block, deferred, eventually, range, startServer } from '../support/server.js';
+import { json, nextRequest } from '../support/proxy.js';
+import { block, deferred, eventually, range } from '../support/server.js';
 
 const write = (name) => ({ method: 'POST', path: '/v1/spaces/s/scopes', body: { name } });
 const lastSegments = (node) => node.requests.map(({ path }) => path.split('/').at(-1));
@@ -116,9 +116,7 @@ describe('concurrent writes', { concurrency: true }, () => {
 
 describe('idempotency keys', { concurrency: true }, () => {
   it('are acknowledged in batches', async (t) => {
-    const server = await startServer(t);
-    const proxy = await startProxy(t, server.url);
-    const rs = server.client({ endpoints: proxy.url });
+    const { rs, proxy } = await startRun(t);
     await Promise.all(Array.from({ length: 300 }, () => rs.scopes.create()));
     await rs.scopes.create();
     const { body } = await eventually(() => proxy.requests.find(({ path }) => path.endsWith('/acknowledge')));

@@ -72,7 +72,11 @@ describe('a removed node', { concurrency: true }, () => {
     const body = { token: 't', leaseExpiresAt: new Date().toISOString() };
     const serve = (members) => json(200, { ...body, results: [{ status: 200, body }] }, listing(members));
     const [n1, n2] = [await startNode(t), await startNode(t)];
-    n1.fault = () => ((n1.fault = () => 'reset'), serve({ n1, n2 }));
+    n1.fault = ({ path }) => {
+      if (path === READ.path) return json(200, {}, { 'x-feature-level': '9' });
+      n1.fault = () => 'reset';
+      return serve({ n1, n2 });
+    };
     n2.fault = () => serve({ n2 });
     const logger = { warn() {} };
     const rs = new Runstate({ apiKey: 'rsk_1', spaceId: 's', endpoints: n1.url, logger, ...options });

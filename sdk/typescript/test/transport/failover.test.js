@@ -201,14 +201,14 @@ describe('requests', { concurrency: true }, () => {
 describe("the cluster's time", { concurrency: true }, () => {
   const DATE = 'Tue, 01 Jan 2019 12:00:00 GMT';
 
-  it('follows the Date header, late rather than early', async (t) => {
-    const transport = transportTo(t, [await startNode(t, () => json(200, {}, { date: DATE }))]);
+  it('follows the X-Cluster-Date header, late rather than early', async (t) => {
+    const transport = transportTo(t, [await startNode(t, () => json(200, {}, { 'x-cluster-date': DATE }))]);
     const ahead = (await transport.clusterTime()) - Date.parse(DATE);
     assert.ok(ahead >= 1000 && ahead < 30_000, `${ahead} ms`);
   });
 
   it('is not moved back by a response that was read late', async (t) => {
-    const response = json(200, {}, { date: DATE });
+    const response = json(200, {}, { 'x-cluster-date': DATE });
     const node = await startNode(t, () => response);
     const transport = transportTo(t, [node]);
     const before = await transport.clusterTime();

@@ -38,7 +38,7 @@ describe('the feature level', { concurrency: true }, () => {
 
   it('is read once for concurrent first writes, which still share a batch', async (t) => {
     const { proxy, client } = await start(t);
-    const rs = client();
+    const rs = client({ requestTimeoutMs: undefined }); // a batch needs equal attempt timeouts, as by default
     await Promise.all(range(3).map(() => rs.scopes.create()));
     await rs.scopes.create();
     assert.deepEqual(

@@ -5,7 +5,7 @@ import { ConfigError } from 'runstate-cluster-sdk';
 import { chooseProxies } from '../../dist/proxy.js';
 import { cases } from '../support/fixtures.js';
 import { basic, startForwardProxy as startProxy } from '../support/forward-proxy.js';
-import { stoppedNode } from '../support/nodes.js';
+import { stoppedNode, transportTo } from '../support/nodes.js';
 import { startProgram } from '../support/program.js';
 import { eventually, HANG_MS, startServer } from '../support/server.js';
 import { caFile, startFront } from '../support/tls.js';
@@ -85,9 +85,8 @@ for (const scheme of ['http', 'https']) {
         const [[server, endpoint], dead] = [await start(t), await stopped(t)];
         const options = { caFile, proxy: (await startProxy(t, { [dead.port]: status })).url };
         assert.ok((await server.client({ ...options, endpoints: [dead.origin, endpoint] }).scopes.create()).id);
-        const error = await rejection(
-          server.client({ ...options, endpoints: dead.origin, retries: 0 }).scopes.create(),
-        );
+        const transport = transportTo(t, [{ url: dead.origin }], { ...options, retries: 0 });
+        const error = await rejection(transport.request({ method: 'POST', path: '/v1/spaces/s/scopes', body: {} }));
         assert.deepEqual([error.name, error.outcomeUnknown], ['UnavailableError', scheme === 'http']);
         assert.match(error.message, new RegExp(`the proxy .* responded with HTTP ${status}`));
       });
