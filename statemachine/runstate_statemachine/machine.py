@@ -62,8 +62,8 @@ from runstate_statemachine.tenancy.metering import EntryMeter
 
 SWEPT_MAX = 256  # due items of one clock that one entry processes
 CHANGED_MAX = 16_384  # a sweep stops early after this many record changes; one item can make 1,000
-CHANGED_BYTES_MAX = 2 << 20  # from feature level 3, also after changing records of this `Table.size`
-SWEEP_WORK_MAX = 512  # from feature level 4, also after this much `Work`
+CHANGED_BYTES_MAX = 2 << 20  # also after changing records of this `Table.size`
+SWEEP_WORK_MAX = 512  # also after this much `Work`
 BUSY_WORK = 768  # of an entry's operations; above `steps.ENTRY_WORK_MAX`, so that bulk work alone rarely reaches it
 # Every replica raises these for the same state. Node-local errors (memory, files, stack depth) stop the process.
 DETERMINISTIC_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)

@@ -2,7 +2,7 @@
 
 The apply loop writes one row for each change by an operation that declares an `Audit`, so a handler cannot omit it.
 FULL covers settings, keys and manual interventions such as cancelling a run, revoking a claim, and requeuing or
-discarding dead letters. From feature level 4, JOB covers cancelling a job, waking it and sending it a message.
+discarding dead letters. JOB covers cancelling a job, waking it and sending it a message.
 
 Rows are separate from a space's events: only the operator can read them, and they outlive the space. The operator and
 each space have separate row limits, so one tenant cannot evict another's rows. Fields that the node fills in are
@@ -40,7 +40,8 @@ RunOwners: TypeAlias = tuple[tuple[str, tuple[str, ...]], ...]
 class AuditRecord(Record, frozen=True):
     """One audited change. `request` and `answer` are the decoded request and its response, as JSON.
 
-    From feature level 7, `runs` has the runs that it concerns, each with its owners (see `runs.owners`).
+    `runs` has the runs that it concerns, each with its owners (see `runs.owners`). A row from an old feature level
+    lacks it, so no erasure finds that row.
     """
 
     number: int

@@ -32,7 +32,7 @@ Step: TypeAlias = Callable[[Context, str, int], int]  # (context, run or space I
 Check: TypeAlias = Callable[[View, str], bool]  # (view, run ID)
 Position: TypeAlias = tuple[str, str | int]  # a result hook's name, and the order value of the last record that it saw
 
-BYTES_PER_RECORD = 4_096  # from feature level 3, each full multiple of this in `Table.size` counts as another record
+BYTES_PER_RECORD = 4_096  # each full multiple of this in `Table.size` counts as another record
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,7 +110,7 @@ class Context(View):
     Attributes:
         sequence: How many numbers the entry has drawn so far.
         busy: Earlier operations of the entry have done much work, so `search` and `step_size` allow this one little.
-            Never set for a due item, or below feature level 4.
+            Never set for a due item.
     """
 
     __slots__ = (

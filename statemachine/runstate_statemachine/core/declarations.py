@@ -139,8 +139,8 @@ class Operation:
             act on work that the client started after it got the response.
         urgent: The operation renews, releases or stops work. It is proposed ahead of new work and is accepted even if
             the space or the disk is full.
-        when_full: From feature level 2, the operation may add data to a full space. It can unblock the work that frees
-            storage, and adds a bounded amount per existing resource or lease.
+        when_full: The operation may add data to a full space. It can unblock the work that frees storage, and adds a
+            bounded amount per existing resource or lease.
         drains: The operation continues while the nodes' memory is full, because working off the queues needs it or
             because it deletes. It must not store a client's payload.
         statuses: The statuses with which it succeeds: 201 if it calls `Context.mark_created`, and 200 if not. `wait`

@@ -3,8 +3,8 @@
 Programs declare a resource's settings at every start. After an update, a declaration with `acceptEarlier` may still
 give a replaced value, so that deployed code keeps running. A value that the resource never had remains a conflict.
 
-Each setting keeps its original value, which code is most likely to declare, and the most recently replaced ones.
-Feature level 1 records nothing. The history has its own table because the resource's record is rewritten on every use.
+Each setting keeps its original value, which code is most likely to declare, and the most recently replaced ones. The
+history has its own table because the resource's record is rewritten on every use.
 """
 
 from typing import Any

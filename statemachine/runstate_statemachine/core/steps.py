@@ -18,7 +18,7 @@ ResponseT = TypeVar("ResponseT")
 ITEMS_MAX = 256  # in the request of a bulk operation
 CHANGES_MAX = 1_000  # record changes after which a bulk operation stops
 ENTRY_CHANGES_MAX = 8_192  # the same for its log entry, which can hold many bulk operations
-ENTRY_WORK_MAX = 512  # from feature level 4, also after this much `Work` by the operations of its entry
+ENTRY_WORK_MAX = 512  # also after this much `Work` by the operations of its entry
 
 
 def run_step(

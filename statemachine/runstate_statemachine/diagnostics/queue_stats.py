@@ -283,7 +283,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     `lastTakenAt` is when a delivery last started or ended, to within a second.
     `untakenSince` is the time since which work could start but no worker that can take it has polled.
     `missingFormat` is present if that has lasted 30 seconds while other workers were active. It is the history format
-    that they cannot replay. It needs feature level 5.
+    that they cannot replay.
     `needs` groups the ready messages by requirements, largest group first, without those that a partition holds back.
     `durable` counts those of them that have recorded steps, which only a worker with `durable=True` gets.
     `declined` groups the declined tasks among `ready`, for up to 20 builds. No other field describes them.

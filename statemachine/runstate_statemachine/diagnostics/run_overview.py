@@ -36,7 +36,7 @@ SCAN_DEFAULT = 5_000
 
 
 class GetRunOverview(Request, frozen=True):
-    """`limit` is the number of leases, waiters and runs to examine. Released clients read only the first page."""
+    """`limit` is the number of leases, waiters and runs to examine. Some clients read only the first page."""
 
     scope_id: Id
     limit: Annotated[int, Meta(ge=1, le=SCAN_MAX)] = SCAN_DEFAULT

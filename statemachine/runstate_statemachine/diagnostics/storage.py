@@ -109,9 +109,9 @@ class Storage(Response, frozen=True):
     """A space's storage, its growth and its largest consumers.
 
     `recordsPerDay` and `bytesPerDay` are the growth since `measuredSince`, which is at most 25 hours ago. They are null
-    without a minute of history, and below feature level 3. `fullAt` is when the limit `limitedBy` is reached at that
-    rate. It is null if that takes over a year, or while the automatic purge holds the space's size. `forecast` says
-    this for people. `consumers` are the largest by `limitedBy`.
+    without a minute of history. `fullAt` is when the limit `limitedBy` is reached at that rate. It is null if that
+    takes over a year, or while the automatic purge holds the space's size. `forecast` says this for people. `consumers`
+    are the largest by `limitedBy`.
 
     All runs that ended in the last `retentionSeconds` were kept, apart from purges on request. If the automatic purge
     has shortened that, `retentionShortenedBy` is `space_full` or `low_memory`. `retention` says this for people.

@@ -276,7 +276,7 @@ class WaiterFilter:
         return known
 
 
-WAITS_LIMIT_DEFAULT = 1_000  # released clients read only the first page
+WAITS_LIMIT_DEFAULT = 1_000  # some clients read only the first page
 ARRIVALS_LISTED_MAX = 10  # per barrier
 
 

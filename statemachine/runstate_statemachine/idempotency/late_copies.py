@@ -1,8 +1,8 @@
 """Keep a delayed copy of a request from taking effect after its client was told that nothing happened.
 
-A request that is rejected or changes nothing has no stored response. From feature level 3, it leaves a fence instead,
-which rejects the copies that its client has abandoned. Clients also resend a key on purpose, after an error that
-invites a retry, so the fence must tell the two apart:
+A request that is rejected or changes nothing has no stored response. It leaves a fence instead, which rejects the
+copies that its client has abandoned. Clients also resend a key on purpose, after an error that invites a retry, so the
+fence must tell the two apart:
 
 - A client that numbers its attempts decides this itself. An attempt fences the lower numbers, whatever its outcome,
   so the first one leaves no record.

@@ -4,8 +4,6 @@ A response is stored if the request changed something, or if its operation is de
 minutes of lease time, or until the client acknowledges it (`acknowledged_keys`). A response that holds a position in a
 wait queue (`wait_timeout`) starts to age when the wait times out. Each space has its own size limit, at which new keyed
 work is rejected; no record is evicted.
-
-At feature level 1, all spaces share one limit, at which records older than two minutes are evicted.
 """
 
 from contextlib import suppress
@@ -25,7 +23,7 @@ from runstate_statemachine.tenancy.spaces import SPACES, full_error
 
 RETENTION_MS = 15 * 60_000
 RETENTION_MIN_MS = 2 * 60_000
-BYTES_MAX = 256 << 20  # level 1: the limit of all spaces together; level 2: the lowest limit of one space
+BYTES_MAX = 256 << 20  # the lowest limit of one space, and for `_evict` the limit of all spaces together
 SPACE_SHARE = 8  # a space may fill one eighth of its maxBytes with these records
 ACKNOWLEDGED_AT_ONCE = 512
 EVICTED_AT_ONCE = 64
@@ -42,7 +40,7 @@ class StoredResponse(Record, frozen=True):
         at_ms: The lease time at which the retention period starts.
         message_id: The message that holds the payload omitted from `body`. See `stored_payloads`.
         message_ids: The same for a response with several deliveries.
-        scope_ids: From feature level 7, the runs whose text can be in `body`.
+        scope_ids: The runs whose text can be in `body`.
     """
 
     space: str
@@ -153,7 +151,10 @@ def ensure_capacity(context: Context) -> None:
 
 
 def _evict(context: Context) -> None:
-    """Evict the oldest responses while over the limit. Raises SERVICE_RATE_LIMITED if they are too recent."""
+    """Evict the oldest responses while over the limit. Raises SERVICE_RATE_LIMITED if they are too recent.
+
+    Only the replay of a log of feature level 1 uses this.
+    """
     rows = context.rows(RESPONSES)
     for _ in range(EVICTED_AT_ONCE):
         if rows.weight <= BYTES_MAX:
@@ -162,7 +163,7 @@ def _evict(context: Context) -> None:
         assert oldest is not None
         if oldest.at_ms + RETENTION_MIN_MS > context.lease_now_ms:
             wait_ms = oldest.at_ms + RETENTION_MIN_MS - context.lease_now_ms
-            text = "the idempotency store is full; retry later, or run `runstate cluster feature-level 2` to enlarge it"
+            text = "the idempotency store is full; retry later"
             raise ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=wait_ms)
         rows.delete((oldest.space, oldest.key))
 

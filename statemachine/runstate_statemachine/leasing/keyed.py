@@ -2,7 +2,7 @@
 
 A key is an ordinary quota or pool record with `key` set, so it has its own usage and wait queue. The named resource is
 its parent. A key is created by its first use, has its parent's settings, and is deleted once it is idle. It is in no
-list and cannot be found by name. Keys exist from feature level 2.
+list and cannot be found by name.
 """
 
 from collections.abc import Callable

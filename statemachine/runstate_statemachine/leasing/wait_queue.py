@@ -114,7 +114,7 @@ class Waiter(Record, frozen=True):
         check_at_ms: The lease time at which `waiter_probes.check` runs.
         hold_id: The hold that waits, if the waiter is one of a hold's.
         parent_id: The named quota, pool or budget, if the waiter waits for one of its keys.
-        task_id: From feature level 8, the task whose handler waits, as its client has named it. It is only shown.
+        task_id: The task whose handler waits, as its client has named it. It is only shown.
     """
 
     id: str

@@ -1,9 +1,9 @@
 """Find all dead waiters of a claim or pool at once, instead of waiting for each one's turn to time out.
 
-From feature level 2, a signalled waiter that lets half of its time pass starts a probe of its wait queue. Every other
-waiter then has the same time to be confirmed by the node that serves its client, and is not signalled until it is. An
-unconfirmed waiter becomes ABSENT and is skipped. It keeps its position and its timeout, so a client that reconnects
-continues ahead of all later arrivals. Nothing is written while waiters take their turns promptly.
+A signalled waiter that lets half of its time pass starts a probe of its wait queue. Every other waiter then has the
+same time to be confirmed by the node that serves its client, and is not signalled until it is. An unconfirmed waiter
+becomes ABSENT and is skipped. It keeps its position and its timeout, so a client that reconnects continues ahead of all
+later arrivals. Nothing is written while waiters take their turns promptly.
 
 A hold that is not fetched starts a probe for each of its resources. Of a quota's waiters, only holds are probed.
 """

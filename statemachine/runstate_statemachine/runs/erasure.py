@@ -1,4 +1,4 @@
-"""Remove the text of purged runs from the records that outlive them. From feature level 7.
+"""Remove the text of purged runs from the records that outlive them.
 
 An erasure is the last phase of a purge, because deleting a run emits further events. It scans the stored responses, the
 audit log and the events of its space, each from the newest record backwards, so new traffic cannot prolong it. It

@@ -120,8 +120,8 @@ class ScopeView(Response, frozen=True):
     `storedState` is the run's own state. `effective` includes its ancestors: it is the state of the nearest run that
     has ended, or ACTIVE if none has.
 
-    From feature level 3: `key` and `tags` are present if the run has them, and `tags` includes the inherited ones.
-    `endedAt` is when the run itself ended. `group` is true for the run of a task group.
+    `key` and `tags` are present if the run has them, and `tags` includes the inherited ones. `endedAt` is when the run
+    itself ended. `group` is true for the run of a task group.
     """
 
     id: str

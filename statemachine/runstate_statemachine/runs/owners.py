@@ -1,4 +1,4 @@
-"""Say whose text a record holds, so that an erasure can find it. From feature level 7.
+"""Say whose text a record holds, so that an erasure can find it.
 
 The *owners* of a run are the IDs, key digests and tags of the run and its ancestors. An erasure selects the runs that
 have all of its own.

@@ -24,13 +24,16 @@ DROPPED_MAX = 2  # obsolete tombstones that each new one deletes, so the limit o
 class Tombstone(Record, frozen=True):
     """A run that was purged early while an ancestor was kept.
 
+    In a record from an old feature level, `ancestor_id` is the nearest ancestor that was kept, and the last three
+    fields can be missing.
+
     Attributes:
-        ancestor_id: The nearest ancestor that was kept. From feature level 7, the parent, or "" if there is none.
+        ancestor_id: The parent, or "" if there is none.
         position: No event from before the purge has a later position.
         forget_at_ms: The wall time by which those events are too old to be retained.
-        keyed_id: The run's `runs.nearest_keyed`, from feature level 3. With `tags`, it directs late charges.
+        keyed_id: The run's `runs.nearest_keyed`. With `tags`, it directs late charges.
         tags: The run's tags, with those that it inherited.
-        key_digest: From feature level 7, that of the run.
+        key_digest: That of the run.
     """
 
     id: str

@@ -79,7 +79,7 @@ def encode_operation(
     attempt: int = FIRST_ATTEMPT,
     seen_entry: int = 0,
 ) -> bytes:
-    """Encode one operation. `Command` describes the arguments. The last two need feature level 3."""
+    """Encode one operation. `Command` describes the arguments."""
     fields = name, space, actor, deadline_ms, idempotency, arguments
     return _encoder.encode(fields if attempt == FIRST_ATTEMPT else (*fields, attempt, seen_entry))
 

@@ -46,7 +46,7 @@ def page(
 
     Args:
         may_match: Takes a row's key. If it returns False, the row is skipped without being read.
-        by_size: Whether PAGE_BYTES_MAX applies. An operation passes False below feature level 3.
+        by_size: Whether PAGE_BYTES_MAX applies.
         reverse: List in descending order.
         stop: Ends the list before the first row for which it returns True.
         more_groups: Groups to merge into the list. The index must declare `key`.

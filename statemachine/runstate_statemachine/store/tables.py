@@ -312,7 +312,7 @@ Dirty: TypeAlias = dict[tuple[str, Any], Record | None]  # (table name, key) to 
 
 
 def encode_record(record: Record) -> bytes:
-    """Encode a record so that unset fields leave no trace, and older builds compute the same digest.
+    """Encode a record so that unset fields leave no trace, and a new field changes no stored digest.
 
     msgspec sizes the map header by the declared fields, so a 16th field widens it even while that field is unset.
     """

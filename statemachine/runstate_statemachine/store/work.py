@@ -1,7 +1,7 @@
 """Count the work of a sweep or of an entry's operations, so that it can be bounded without a clock.
 
-From feature level 4, the count decides outcomes. Loops therefore report the records that they examine explicitly:
-counting every read would make any optimization, and every cache, change what apply computes.
+The count decides outcomes. Loops therefore report the records that they examine explicitly: counting every read would
+make any optimization, and every cache, change what apply computes.
 """
 
 from collections.abc import Sized

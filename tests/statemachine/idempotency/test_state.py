@@ -145,7 +145,7 @@ def test_level_1_evicts_the_oldest_records_after_two_minutes(specimens, monkeypa
         driver.advance(1_000)
     full = put(driver, "k4")
     assert (full.status, full.code) == (429, "SERVICE_RATE_LIMITED")
-    assert "runstate cluster feature-level 2" in full.message
+    assert "the idempotency store is full; retry later" in full.message
     assert full.retry_after_ms == RETENTION_MIN_MS - 4_000
     assert driver.do("specimens.put", id="a").status == 200, "work without a key goes on"
     assert put(driver, "k0").replayed, "a retry needs no capacity"

@@ -73,8 +73,8 @@ def get(view: View, request: GetFamily) -> Family:
     Failed and expired children come first, then paused, running and pending ones, and then the others. A child whose
     state changes between two pages can be on both or neither, unlike in `GET /tasks?parentId=`.
 
-    A task that was sent below feature level 6, or was imported, is not listed as a child. It has ancestors only if it
-    belongs to a group that names its creator.
+    A task that was imported, or whose parent an old release did not record, is not listed as a child. It has ancestors
+    only if it belongs to a group that names its creator.
     """
     task = lifecycle.find_task(view, request.task_id)
     ancestors, more_ancestors = _ancestors(view, task)

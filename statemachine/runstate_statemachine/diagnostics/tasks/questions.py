@@ -1,4 +1,4 @@
-"""API queries that read one question of a durable job, or list the open ones. From feature level 7."""
+"""API queries that read one question of a durable job, or list the open ones."""
 
 from collections.abc import Iterator
 from itertools import chain, islice

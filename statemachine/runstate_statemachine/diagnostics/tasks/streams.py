@@ -1,4 +1,4 @@
-"""The API query that reads the streams of many tasks at once. From feature level 7."""
+"""The API query that reads the streams of many tasks at once."""
 
 import re
 from collections.abc import Iterator
@@ -41,7 +41,7 @@ _decode_lines = msgspec.json.Decoder(Line).decode_lines
 class StreamPosition(Request, frozen=True):
     """`after` is the `cursor` of a piece or a page. With `own`, the pieces of the tasks below it are left out.
 
-    `include` asks for what feature level 8 has added: pieces of the kind `reasoning`; those of the kinds `tool` and
+    `include` asks for what is otherwise left out: pieces of the kind `reasoning`; those of the kinds `tool` and
     `tool-result`; the field `end` of pieces; and the `status` of the page. With the last, the read does not wait.
     """
 

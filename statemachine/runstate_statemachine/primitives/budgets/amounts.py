@@ -1,9 +1,9 @@
 """Exact amounts of money, and their forms in records and on the wire.
 
 The state machine computes with integers that count 10^-12 of a budget's minor unit. Every amount whose name does not
-end in `_minor` is such an integer. It can exceed 64 bits, so a record stores whole minor units as an integer, as
-feature level 1 does, and any other amount as a pair of minor units and fraction. Separate fields would change the bytes
-of level 1 records even while unset: msgspec writes a longer header for a struct that declares more than 15 fields.
+end in `_minor` is such an integer. It can exceed 64 bits, so a record stores whole minor units as an integer, and any
+other amount as a pair of minor units and fraction. Separate fields would change the bytes of stored records even while
+unset: msgspec writes a longer header for a struct that declares more than 15 fields.
 
 On the wire, an exact amount is a decimal string in major units with at most 12 decimal places.
 """
@@ -74,7 +74,7 @@ def signed_text(amount: int, scale: int) -> str:
 
 
 def exact(view: View, scale: int, **named: int) -> dict[str, Any]:
-    """Return the exact fields of a response or an event. Feature level 1 has none."""
+    """Return the exact fields of a response or an event. The replay of feature level 1 returns none."""
     return {name: text(amount, scale) for name, amount in named.items()} if view.feature_level >= 2 else {}
 
 

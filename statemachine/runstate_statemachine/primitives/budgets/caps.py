@@ -1,4 +1,4 @@
-"""The keys of a split budget that are at their cap. From feature level 4.
+"""The keys of a split budget that are at their cap.
 
 A key is at its cap once it has spent its limit, or was refused because its spending left too little. That lasts until
 its limit is raised or the period ends. Neither rewrites the keys: a mark names its period, and `keys.CAPPED` sorts the

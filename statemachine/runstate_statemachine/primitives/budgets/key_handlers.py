@@ -59,8 +59,8 @@ class BudgetKey(Response, frozen=True):
 
     `name` is for people: the tag's value, or the run's key or name. `overridden` is true if the key has its own limit.
 
-    From feature level 4, `atCap` is present if the key has spent its limit, or was refused because its spending left
-    too little. It lasts until the limit is raised or the period ends.
+    `atCap` is present if the key has spent its limit, or was refused because its spending left too little. It lasts
+    until the limit is raised or the period ends.
     """
 
     key: str

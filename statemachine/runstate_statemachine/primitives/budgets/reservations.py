@@ -55,6 +55,8 @@ IN_HANDLER_MAX = 100  # reservations that end with one delivery; any others keep
 class Reservation(Record, frozen=True):
     """An amount held against a budget. All times are wall time.
 
+    A record from an old feature level can lack any field whose default is UNSET.
+
     Attributes:
         number: Increases with every reservation.
         scope_id: The run. Empty for a direct charge whose run and its ancestors are gone.
@@ -70,9 +72,9 @@ class Reservation(Record, frozen=True):
         heir_id: The nearest ancestor that was kept when the run was purged. It took over the run's spending.
         charge_key: The work key of the direct charge that created this reservation.
         key: The key, in a split budget.
-        estimated: The spending report counts the provisional charge as an estimate, as it does from feature level 3.
-        orphaned: It expires early, and accepts partial settlements after that. Set only from feature level 4.
-        message_id: The message whose handler made it, from feature level 4. It ends with a dead worker's delivery.
+        estimated: The spending report counts the provisional charge as an estimate.
+        orphaned: It expires early, and accepts partial settlements after that.
+        message_id: The message whose handler made it. It ends with a dead worker's delivery.
     """
 
     id: str
@@ -250,7 +252,7 @@ RESPONSES = Table(
 RELEASED_RETENTION_MS = 86_400_000  # wall time
 ENDED_RETENTION_MS = 7 * 86_400_000  # wall time, for settled and voided reservations
 RETRY_RETENTION_MS = 15 * 60_000  # the same if they are transient or their run is purged early; for retries
-ENDED_MAX = 250_000  # per space; the oldest are evicted. From feature level 3, ENDED and ENDED_LATE count separately
+ENDED_MAX = 250_000  # per space; the oldest are evicted. ENDED and ENDED_LATE count separately
 PARTS_MAX = 10_000  # partial settlements per reservation
 OVERDUE_MAX = 256  # overdue but unswept reservations of a budget that one operation examines
 STEP_RECORDS = 256  # records that one purge step deletes

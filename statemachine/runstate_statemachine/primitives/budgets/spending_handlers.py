@@ -34,7 +34,7 @@ class ListSpending(Request, frozen=True):
     Attributes:
         scope_id: Count only this run and its descendants.
         tag: The name of the tag to group by, with `by=tag`.
-        period: Each budget's current period, the one before it, or all periods. `previous` needs feature level 4.
+        period: Each budget's current period, the one before it, or all periods.
     """
 
     budget_id: Id | None = None
@@ -60,7 +60,7 @@ class SpendingRow(Response, frozen=True, kw_only=True):
     NO_TAG: the runs without the tag.
     IDLE_TAGS: values that were not charged for the space's `resultDays`, nor in the current or previous period of a
     budget that resets, and those that gave way to keep 100,000 values.
-    UNTRACKED: spending of the period from before feature level 2.
+    UNTRACKED: spending of the period that an old release did not itemize.
 
     An amount is negative if it corrects a charge of an earlier period.
 
@@ -87,8 +87,8 @@ class SpendingRow(Response, frozen=True, kw_only=True):
 class SpendingPeriod(Response, frozen=True, kw_only=True):
     """The period that a budget's rows cover, from `start` until just before `end`.
 
-    `start` is null if it is unknown, because `resetEvery` was changed below feature level 4. `end` is null if the
-    budget never resets. Both are null with `period=all`, and if the budget has no previous period.
+    `start` is null if it is unknown, because an old release did not record when `resetEvery` was changed. `end` is null
+    if the budget never resets. Both are null with `period=all`, and if the budget has no previous period.
 
     `total` is the sum of the budget's rows on all pages. It is absent with `scopeId`.
 
@@ -116,13 +116,13 @@ class SpendingReport(Response, frozen=True):
 def list_all(view: View, request: ListSpending) -> SpendingReport:
     """List the money, calls and tokens that budgets were charged, by run, model or tag.
 
-    Charges are tracked from feature level 2. Rows are ordered by budget, then by run, newest first, or by name.
-    Without `scopeId`, a budget's rows add up to its `spent`, or for the previous period, to that of `budget.reset`.
+    Rows are ordered by budget, then by run, newest first, or by name. Without `scopeId`, a budget's rows add up to its
+    `spent`, or for the previous period, to that of `budget.reset`.
 
     Each page is read at its own time. Start again if a budget's `start` differs between pages, or if the rows of the
     previous period do not add up to its `total`, because a run was purged meanwhile.
 
-    `period=previous` fails with CONFLICT if that period ended below feature level 4, or if `budgetId` has none.
+    `period=previous` fails with CONFLICT if an old release did not keep that period, or if `budgetId` has none.
 
     With `scopeId` and `by=model`, a page sums up to `limit` runs, so add up the rows of all pages. Fails with
     VALIDATION_FAILED if the run has no totals of its own; `details.scopeId` is then the run that its charges count for.
@@ -204,14 +204,14 @@ def _missing_values(view: View, budget: Budget, models: list[Spending], tag: str
     causes = (
         (idle, f"is under idle values, which were not charged recently or exceed {spending.VALUES_MAX:,} values"),
         (untagged, "has no tag, because it was imported without one or charged to a purged run"),
-        (_untracked(view, budget, models, period), "is from before feature level 2"),
+        (_untracked(view, budget, models, period), "was not itemized by an old release"),
     )
     found = [f"{amounts.signed_text(part, budget.scale)} {budget.currency} {cause}" for part, cause in causes if part]
     return f"budget {budget.name!r} does not list every {tag}: {'; '.join(found)}" if found else ""
 
 
 def _untracked(view: View, budget: Budget, models: list[Spending], period: str) -> int:
-    """Return the spending from before feature level 2. Of all periods, only that of the current one is known."""
+    """Return the spending that was not itemized. Of all periods, only that of the current one is known."""
     if period != "previous":
         return budgets.spent(view, budget) - _sum(view, budget, models).amount
     spent = amounts.join(budgets.boundaries_now(view, budget).previous_spent_minor)

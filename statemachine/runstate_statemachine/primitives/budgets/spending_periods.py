@@ -46,8 +46,8 @@ def require_kept(view: View, budget: Budget) -> None:
     if _not_kept(view, budget):
         raise ApiError(
             CONFLICT,
-            f"the previous period of budget {budget.name!r} was not kept, because it ended before the cluster used "
-            f"feature level 4; only its total remains, in the event budget.reset. {_remedy(view, budget)}",
+            f"the previous period of budget {budget.name!r} was not kept, because it ended before the cluster was "
+            f"upgraded; only its total remains, in the event budget.reset. {_remedy(view, budget)}",
             name=budget.name,
         )
 
@@ -63,7 +63,7 @@ def _remedy(view: View, budget: Budget) -> str:
     if (end := current(view, budget).end) is None:
         return "It never resets, so ask for the current period"
     if view.feature_level < 4:
-        return f"To keep the current period, run `runstate cluster feature-level 4` before {end}"
+        return f"To keep the current period, finish the upgrade before {end}"
     return f"The current period becomes the previous one at {end}"
 
 

@@ -7,7 +7,7 @@ A budget can reset every UTC day, week or month. At the boundary, `spent` become
 charged to the period in which they are settled. No reset is scheduled while nothing is spent, so an idle budget causes
 no writes. A soft limit blocks nothing: it emits an event each time spending reaches it.
 
-From feature level 3, a budget can be *split* by run or by a tag. Its terms then apply to each key (see `accounts`).
+A budget can be *split* by run or by a tag. Its terms then apply to each key (see `accounts`).
 
 Only holds wait for money. Every change to a budget, and the end of every reservation, wakes the first of them.
 """
@@ -59,15 +59,17 @@ class Terms(Record, frozen=True):
 class Budget(Record, frozen=True):
     """A spending limit in a space.
 
+    A record from an old feature level can lack `resets` and `bounds`, even if the budget has reset.
+
     Attributes:
         currency: Three capital letters.
         scale: The number of decimal places of the minor unit, such as 2 for cents.
         spent_minor: The amount spent in the current period.
         resets_at_ms: Wall time at which `spent_minor` becomes 0. None if it is 0, or if the budget never resets.
-        resets: The number of resets since feature level 2, which identifies the current period.
+        resets: The number of resets, which identifies the current period.
         per_run: The budget is split by the nearest run that has a key, or else by the top-level run.
         by_tag: The budget is split by the values of this tag.
-        bounds: The period of the last reset or change of `reset_every`, from feature level 4. See `boundaries_at`.
+        bounds: The period of the last reset or change of `reset_every`. See `boundaries_at`.
         imported: `restore` has given it the periods of another budget.
     """
 
@@ -289,7 +291,7 @@ def spent(view: View, budget: Budget) -> int:
 
 
 def ceiling(view: View, budget: Budget) -> int:
-    """Return the bound on `spent + reserved`. Feature level 1 has no final settlements, and so no overdrafts."""
+    """Return the bound on `spent + reserved`. Only the replay of feature level 1 allows no overdraft."""
     return amounts.AMOUNT_MAX if view.feature_level >= 2 else budget.limit
 
 

@@ -162,7 +162,7 @@ def _expire_or_purge(context: Context, claim: Claim) -> None:
 def _on_head_changed(context: Context, queue_id: str) -> None:
     scope_id, _, key = queue_id.partition("/")
     claim = context.rows(CLAIMS).get((scope_id, key))
-    # From level 2, an absent waiter can return after the key's record was purged.
+    # An absent waiter can return after the key's record was purged.
     free = context.feature_level >= 2 if claim is None else claim.state != HELD
     if free:
         _grant_to_next_waiter(context, scope_id, key, claim)

@@ -3,11 +3,11 @@
 The task may be paused, or its worker may be dead, so no handler can be relied on to do this. A cancelled member can
 own such groups too, so the cancellation reaches any depth.
 
-A group outlasts its owner's timeout and its owner's end. From feature level 7, the cancellation therefore also
-continues below a member that has already ended, or that completes although it was told to stop.
+A group outlasts its owner's timeout and its owner's end. The cancellation therefore also continues below a member that
+has already ended, or that completes although it was told to stop.
 
-From feature level 8, a retry from a step starts the same walk, over the groups of the steps that it discards. So
-does a failure that a hook undoes, because the task's retry would send new members.
+A retry from a step starts the same walk, over the groups of the steps that it discards. So does a failure that a hook
+undoes, because the task's retry would send new members.
 """
 
 from msgspec import UNSET, UnsetType
@@ -44,11 +44,11 @@ class Cancellation(Record, frozen=True):
         at_ms: The lease time of the next step.
         member_id: The task ID of the current member of `group_id`, or "" before the first.
         next_id: The message ID of that member's next generation to visit, or "".
-        reached_through: From feature level 7, the ID of the group in which another walk found the owner already ended.
-            Only later groups are visited, as a member's own always are. Otherwise two ended tasks that are members of
-            each other's groups would start each other's walks forever.
-        discarded: From feature level 8, the first and the last number that the owner's retry has discarded. The walk
-            then visits only the groups of those steps, in their order.
+        reached_through: The ID of the group in which another walk found the owner already ended. Only later groups are
+            visited, as a member's own always are. Otherwise two ended tasks that are members of each other's groups
+            would start each other's walks forever.
+        discarded: The first and the last number that the owner's retry has discarded. The walk then visits only the
+            groups of those steps, in their order.
         step: In such a walk, the step of `group_id`.
     """
 

@@ -230,8 +230,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
 
     With a `name`, a handler passes its task's `taskKey` and `originId` as `ownerKey` and `ownerId`. If the group of
     that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own. With
-    `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires. From
-    feature level 7, that continues with the groups of members that have already ended.
+    `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires. That
+    continues with the groups of members that have already ended.
 
     `ownerStep` is the number of the only step of that task's history that needs the group. Once a retry has discarded
     that step, the members that the group has cancelled take no more messages. With `cancelWithStep`, that retry also
@@ -245,7 +245,7 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
             raise ApiError(VALIDATION_FAILED, "name: requires parentScopeId")
         if (existing := groups.find_by_name(context, parent.id, request.name, owner)) is not None:
             _require_same(existing, request)
-            _link_to_owner(context, existing, owner, request)  # it may have been imported, or created at a lower level
+            _link_to_owner(context, existing, owner, request)  # it may have been imported, or come from old data
             return _created(context, existing, False)
     elif request.fingerprint is not None:
         raise ApiError(VALIDATION_FAILED, "fingerprint: requires name")
@@ -390,7 +390,7 @@ def _submit(group_id: str, context: Context, new: NewTask) -> GroupSubmitted:
     _require_open(context, group)
     assert gate is not None, group
     recursion.require_no_cycle(context, group, new.task_key)
-    lacks_parent = new.parent_id is None and context.feature_level >= 6  # SDKs up to 0.3.0 name none
+    lacks_parent = new.parent_id is None and context.feature_level >= 6  # a client need not name one
     if lacks_parent and (creator := groups.find_creator(context, group)) is not None:
         new = replace(new, parent_id=creator.task_id)
     task = task_submission.submit(context, gate, queue, new)  # the group stays open, because its gate stays active

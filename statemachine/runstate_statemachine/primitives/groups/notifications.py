@@ -16,7 +16,7 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Table
 
 CHANGES_MAX = 8_192  # record changes in one log entry, above which notifications are deferred
-WORK_MAX = 2_048  # from feature level 4, the same for the `Work` of one sweep or of the entry's operations
+WORK_MAX = 2_048  # the same for the `Work` of one sweep or of the entry's operations
 
 
 class PendingNotification(Record, frozen=True):

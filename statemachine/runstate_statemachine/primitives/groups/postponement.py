@@ -77,10 +77,10 @@ def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     members. There is no delay if that has already happened, or if the target does not exist. The targets and their
     results are kept until the task ends or passes another list.
 
-    From feature level 7, the delay also ends when one of the `followedTaskIds` is retried, but not when it ends. Those
-    that are unfinished appear in the task's `waitsFor`. Only the first 256 of all waits together count.
+    The delay also ends when one of the `followedTaskIds` is retried, but not when it ends. Those that are unfinished
+    appear in the task's `waitsFor`. Only the first 256 of all waits together count.
     """
-    later = () if request.waits is None else (request.waits,)  # the digests of earlier levels must not change
+    later = () if request.waits is None else (request.waits,)  # stored digests must not change
     digest = message_handlers.request_digest("postpone", request.delay_ms, *later)
     message = message_handlers.find_by_token(context, request.message_id, request.token)
     if not message_handlers.is_retry(context, message, digest):

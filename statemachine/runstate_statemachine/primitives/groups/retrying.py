@@ -71,15 +71,15 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
     A task in a group's run is retried in the nearest ancestor that is not a group's run, and the group is unaffected.
     If that run has a task with the key that is pending, running or succeeded, that task is the successor.
 
-    From feature level 3, a task that a client cancelled can be retried too. Fails with CONFLICT if the task is in any
-    other state, the run has ended, the task's deadline has passed, or its input was not kept, as at feature level 1.
+    A task that a client cancelled can be retried too. Fails with CONFLICT if the task is in any other state, the run
+    has ended, the task's deadline has passed, or its input was not kept.
 
-    The new task inherits the history. `fromStep` discards its records from that number on, and its pending messages.
-    It fails with CONFLICT if there is no such record, or if another task has taken this one's place.
-    From feature level 8, it also cancels the members of those steps' groups that have `cancelWithStep`.
+    The new task inherits the history. `fromStep` discards its records from that number on, and its pending messages. It
+    fails with CONFLICT if there is no such record, or if another task has taken this one's place. `fromStep` also
+    cancels the members of those steps' groups that have `cancelWithStep`.
 
-    From feature level 5, no history is left behind if another task has the key. One successor serves both tasks if it
-    can inherit the only history. Otherwise the new task is `resent`: it resumes the history, and does not take the key.
+    No history is left behind if another task has the key. One successor serves both tasks if it can inherit the only
+    history. Otherwise the new task is `resent`: it resumes the history, and does not take the key.
 
     If the task's queue has an `onFailure` of UNDO, the new task starts from the first step. Until the hook has
     succeeded, the error is CONFLICT, with the `reason` "undoing" or "hook_failed", and the hook's job in `hookId`.

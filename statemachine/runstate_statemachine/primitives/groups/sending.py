@@ -48,8 +48,7 @@ class SendToTask(Request, frozen=True):
 class SentToTask(Response, frozen=True):
     """A message in a task's history. `duplicate` is true if the topic already had a message with this key.
 
-    From feature level 7, `discarded` is true if a retry from a step has discarded that message, unless the task has
-    since succeeded.
+    `discarded` is true if a retry from a step has discarded that message, unless the task has since succeeded.
     """
 
     number: int
@@ -70,22 +69,21 @@ class SentToTask(Response, frozen=True):
 def send(context: Context, request: SendToTask) -> SentToTask:
     """Add a message to the history of a task's newest generation.
 
-    That ends the task's postponement if an open wait has the topic, but no other delay. Below feature level 5, every
-    message wakes the task.
+    That ends the task's postponement if an open wait has the topic, but no other delay.
 
     If the topic has had a message with this `key`, the response is that message, even after the task has ended. A task
-    that can be retried keeps the message for its retry. From feature level 7, so does a member that its group has
-    cancelled, if a retry of the group's owner or of a task further up can resume it. Fails with CONFLICT for any other
-    task that has ended, and with RESOURCE_EXHAUSTED if 1,000 messages are pending.
+    that can be retried keeps the message for its retry. So does a member that its group has cancelled, if a retry of
+    the group's owner or of a task further up can resume it. Fails with CONFLICT for any other task that has ended, and
+    with RESOURCE_EXHAUSTED if 1,000 messages are pending.
 
-    From feature level 7, a message is an *answer* if `step` names a wait on its topic, or if its topic is the ID of one
-    of the task's questions. That wait then receives it, and no other does. `by` says who has answered. Unless the wait
-    is open, the error is CONFLICT, and its `reason` is the `state` that `GET /questions/{questionId}` describes. Any
-    other message fails with CONFLICT and the `reason` "closed" if the task has closed its topic.
+    A message is an *answer* if `step` names a wait on its topic, or if its topic is the ID of one of the task's
+    questions. That wait then receives it, and no other does. `by` says who has answered. Unless the wait is open, the
+    error is CONFLICT, and its `reason` is the `state` that `GET /questions/{questionId}` describes. Any other message
+    fails with CONFLICT and the `reason` "closed" if the task has closed its topic.
 
-    From feature level 8, an `offer` is kept for no retry. It fails with CONFLICT and the `reason` "unread" if the task
-    or its run has ended, or if the message with its `key` can no longer be received. A task that is not in the `queue`
-    of that name is NOT_FOUND, with `otherQueue`.
+    An `offer` is kept for no retry. It fails with CONFLICT and the `reason` "unread" if the task or its run has ended,
+    or if the message with its `key` can no longer be received. A task that is not in the `queue` of that name is
+    NOT_FOUND, with `otherQueue`.
     """
     *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
     if request.queue is not None and request.queue != (name := context.rows(QUEUES)[task.mailbox_id].name):

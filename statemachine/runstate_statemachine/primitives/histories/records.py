@@ -46,10 +46,10 @@ class History(Record, frozen=True):
         messages_cut: Messages up to this number are no longer pending.
         swept: The number up to which the sweep has updated records and messages.
         sweep_at_ms: The lease time of the sweep's next step, or None if nothing is left to do.
-        keep_ms: From feature level 5, how long its content outlasts the job's success, as the last append asked.
+        keep_ms: How long its content outlasts the job's success, as the last append asked.
         kept_until_ms: While it is KEPT, the wall time at which its content is deleted.
-        input: From feature level 8, the job's input, while it is KEPT.
-        undone: From feature level 8, whether a failure hook has undone its steps, so that a retry discards them.
+        input: The job's input, while it is KEPT.
+        undone: Whether a failure hook has undone its steps, so that a retry discards them.
         restarted_at_ms: The wall time of the last such retry.
     """
 
@@ -93,10 +93,10 @@ class HistoryRecord(Record, frozen=True):
         size: What it counts against the history's limit: its body, its question, and the data of the message that it
             receives.
         ended_by: For a start, the number of its outcome. `ending` and `duration_ms` then come from that.
-        question: From feature level 7, what a wait asks, as JSON, or empty once dropped. Its `name` is then its ID.
-        answer: From feature level 7, the number of the message that names this wait, which must receive it.
+        question: What a wait asks, as JSON, or empty once dropped. Its `name` is then its ID.
+        answer: The number of the message that names this wait, which must receive it.
         answered_by: Who has sent that message, if the sender said so.
-        closes: From feature level 7, the topic that the outcome of a wait has closed.
+        closes: The topic that the outcome of a wait has closed.
     """
 
     history_id: str
@@ -143,7 +143,7 @@ class HistoryMessage(Record, frozen=True):
     Attributes:
         data: JSON, or empty once dropped.
         received_by: The number of an outcome.
-        step: From feature level 7, the number of the only wait that may receive it. Such a message is an *answer*.
+        step: The number of the only wait that may receive it. Such a message is an *answer*.
     """
 
     history_id: str

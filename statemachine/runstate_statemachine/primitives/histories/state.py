@@ -1,4 +1,4 @@
-"""The transitions of a history. From feature level 4.
+"""The transitions of a history.
 
 Invariants:
 
@@ -99,7 +99,7 @@ def append(context: Context, history: History, record: HistoryRecord) -> History
             if start.kind != "wait" or message is None or message.state != "pending":
                 raise _conflict(record, f"message {record.receives} is not pending, or record {record.ends} is no wait")
             if message.step not in (UNSET, start.number):
-                cause = f"message {message.number} answers only wait {message.step}, which SDK 0.4.0 and earlier ignore"
+                cause = f"message {message.number} answers only wait {message.step}"
                 raise _conflict(record, cause)
             context.rows(SENT).put(replace(message, state="received", received_by=record.number))
             history = replace(history, pending=history.pending - 1)

@@ -1,4 +1,4 @@
-"""Decide whether a history waits for a message, and whether one of its waits is still open. From feature level 5.
+"""Decide whether a history waits for a message, and whether one of its waits is still open.
 
 Where that would take too many reads, it does. A needless wake costs a replay, but a missed one stalls the job.
 """

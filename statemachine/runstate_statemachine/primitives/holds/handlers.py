@@ -60,7 +60,7 @@ class HeldUnits(NeededUnits, frozen=True):
 class HoldRequirements(Request, frozen=True):
     """The resources of a hold. It waits for keys first, then for quotas, pools and budgets, each in the given order.
 
-    The keys include those of split budgets. More than two budgets need feature level 3.
+    The keys include those of split budgets.
     """
 
     quotas: Annotated[tuple[HeldUnits, ...], Meta(max_length=8)] = ()

@@ -17,7 +17,7 @@ all queues order holds alike, and holds cannot wait for each other in a cycle.
 The resources only wake a hold (`wait_queue.wake_hold`). It moves in a due item, which bounds the work of one operation
 and keeps the primitives from calling each other recursively.
 
-From feature level 3, an EXPIRED or SETTLED hold outlives a purge of its run, because its client may still settle it.
+An EXPIRED or SETTLED hold outlives a purge of its run, because its client may still settle it.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Records of what a postponed task, the *parent*, waits for. They exist only from feature level 6.
+"""Records of what a postponed task, the *parent*, waits for.
 
 Each record names one *target*, a task or a group. It wakes the parent when the target ends, and keeps the target's
 results until the parent names other targets or ends. `DESIGN.md` has the reasons.
@@ -13,7 +13,7 @@ from runstate_statemachine.store.tables import Counts, Ordered, Table, group_and
 
 WAITS_MAX = 256  # per parent, which can follow as many further tasks
 ENDED = 1 << 31  # the progress of a target that has ended; until then, a group's progress counts its ended members
-RETRIED = ENDED + 1  # the progress of a task that has a successor, from feature level 7
+RETRIED = ENDED + 1  # the progress of a task that has a successor
 
 
 class JobWait(Record, frozen=True):

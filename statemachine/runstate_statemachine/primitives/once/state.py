@@ -60,6 +60,8 @@ event_types(
 class Once(Record, frozen=True):
     """One `once` key of a run.
 
+    A record from an old feature level can lack any field whose default is UNSET.
+
     Attributes:
         lease: The lease of the current or last holder.
         attempts: Number of failed attempts.
@@ -71,7 +73,7 @@ class Once(Record, frozen=True):
         used_ms: Wall time of the last recorded use.
         forget_at_ms: Wall time at which the key is purged, or None if it is purged with its run.
         fingerprint: The first fingerprint that a caller sent.
-        ttl_ms: The lifetime of the outcome. This and the following fields are set only from feature level 3.
+        ttl_ms: The lifetime of the outcome.
         ended_at_ms: Wall time at which the last outcome was recorded.
         root_id: The top-level run, if that is not the key's own run.
     """
@@ -103,7 +105,7 @@ class Once(Record, frozen=True):
 
     @property
     def outcome_at_ms(self) -> int:
-        """When the outcome was recorded or, for one from before feature level 3, last used."""
+        """When the outcome was recorded or, if the record lacks that time, last used."""
         return self.used_ms if self.ended_at_ms is UNSET else self.ended_at_ms
 
     @property

@@ -1,8 +1,8 @@
 """Per-queue activity for diagnostics: when a delivery last started or ended, and the typical duration of an attempt.
 
 Empty polls are not written to the log, so the time of the last poll is unknown. Diagnostics infer it: a worker that
-polls always receives work that can start. If such work exists and the queue shows no activity, no worker is polling.
-A worker skips the tasks whose history it cannot replay, so from feature level 5 this is also inferred for each format.
+polls always receives work that can start. If such work exists and the queue shows no activity, no worker is polling. A
+worker skips the tasks whose history it cannot replay, so this is also inferred for each format.
 
 Updates are limited to one per UPDATE_INTERVAL_MS for each measurement, which keeps the overhead low on a busy queue. No
 operation depends on these records. They do not count against the space's storage limit, because each queue has at most

@@ -13,8 +13,8 @@ from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import BACKLOG_FULL, VALIDATION_FAILED, ApiError
 
 SWEPT_MAX = 256  # messages of ended runs that one request may sweep to free capacity
-SCAN_MAX = 1_000  # unsettled messages examined to find them, below feature level 4
-TEARDOWNS_MAX = 4  # from level 4, ended runs in which a request looks for them
+SCAN_MAX = 1_000  # unsettled messages examined to find them; only for replaying logs below feature level 4
+TEARDOWNS_MAX = 4  # ended runs in which a request looks for them
 LEASED_MAX = 16  # and leased messages that it passes in each
 NUMBER_MAX = 1 << 64  # greater than every message number
 

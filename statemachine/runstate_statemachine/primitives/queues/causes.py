@@ -1,4 +1,4 @@
-"""The structured cause of a failed attempt, by which a caller recognizes a budget's refusal. From feature level 4."""
+"""The structured cause of a failed attempt, by which a caller recognizes a budget's refusal."""
 
 from typing import Literal, TypeAlias
 
@@ -6,7 +6,7 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.schema.types import Key, Name, Request, Response, ShortName
 
-ErrorSource: TypeAlias = Literal["provider", "replay", "child"]  # from feature level 8
+ErrorSource: TypeAlias = Literal["provider", "replay", "child"]
 StoredCause: TypeAlias = tuple[str, str, str, bool]  # the fields of `FailureCause`, with "" for an absent one
 
 

@@ -1,4 +1,4 @@
-"""Round-robin delivery among the partitions of a queue. From feature level 3.
+"""Round-robin delivery among the partitions of a queue.
 
 A partition is the set of a queue's unsettled tasks that have the same `partition` in one run tree. Only its *head*, the
 task that may start next, is in the dispatch index. A task gets its `turn` when it first becomes the head, and that
@@ -40,7 +40,7 @@ class Partition(Record, frozen=True):
         head_id: The message ID of its head, or "".
         head_needs: What the head's admission requires.
         following: How many further tasks could start right after the head, if they require the same.
-        declined_head_id: From feature level 8, the message ID of the head of its declined tasks.
+        declined_head_id: The message ID of the head of its declined tasks.
     """
 
     mailbox_id: str

@@ -70,6 +70,9 @@ class LastEvent(Record, frozen=True):
 class Message(Record, frozen=True):
     """A message or task. The attribute names are persisted.
 
+    A record from an old feature level can lack any field whose default is UNSET, and the input of a failed task. Its
+    `due_ms` and `error` may not reflect its last attempt.
+
     Attributes:
         path: IDs of the runs from the root down to the message's own run.
         number: Sequence number, increasing with each new message.
@@ -87,8 +90,8 @@ class Message(Record, frozen=True):
         through: ID of the run that the worker named when it received that delivery.
         grants: IDs of the pool grants acquired with the delivery.
         reservations: IDs of the budget reservations made with the delivery.
-        due_ms: Lease time at which a delayed message becomes ready. From feature level 4, also when it last did.
-        error: Error of the last failed attempt. From feature level 3, an expired lease also sets it.
+        due_ms: Lease time at which a delayed message becomes ready, or last did.
+        error: Error of the last failed attempt. An expired lease also sets it.
         returned: Digest of the ack or nack that ended the last delivery, UNDELIVERED after a rollback, otherwise empty.
         outcome: JSON result of a task that succeeded, or None.
         reason: Why the message ended.
@@ -96,15 +99,14 @@ class Message(Record, frozen=True):
         forget_at_ms: Wall time at which the record is purged. None if the message is unsettled or is purged with its
             run.
         place: For a requeued message, a new number that sorts it after the existing messages. Otherwise 0.
-        label: A readable name for the task. This and the following fields are set only from feature level 2.
+        label: A readable name for the task.
         traceback: Traceback of the last failed attempt. Cleared with the payload.
         generation: For a task that a retry created, its number among the tasks with this key. The first has none.
         retry_of: For such a task, the message ID of the failed task.
         lease_floor: The last lease generation of the tasks that had this key before.
         retried_as: Message ID of the task that replaces this one.
         key_released: Whether another task took over the key: that one if it is in the same run, or any after the TTL.
-        suspect: Whether the message may be what kills its workers (see `suspects`). This and the following fields are
-            set only from feature level 3.
+        suspect: Whether the message may be what kills its workers (see `suspects`).
         ttl_ms: For how long the task keeps its key after it has ended.
         submission_id: Identifies the request that created a task with a TTL, so that a retry does not run it again.
         use_run: Whether the handler works in the task's run instead of the worker's.
@@ -116,9 +118,8 @@ class Message(Record, frozen=True):
         woken: Whether the task was woken during its last delivery, which must therefore end without a delay.
         last_event: The latest application event that a worker emitted for the task.
         awaits: The account of a split budget that was short when admission last selected the task (see `budget_keys`).
-        parked: From feature level 4, a sequence number drawn at that time, or 0 once the task is no longer parked.
-        long_reason: Whether `reason` counts towards the weight. This and the following fields are set only from feature
-            level 4.
+        parked: A sequence number drawn at that time, or 0 once the task is no longer parked.
+        long_reason: Whether `reason` counts towards the weight.
         origin_id: The task ID of the first generation, if that is another task.
         retried_at_ms: Wall time of the retry for which the task works. Its handler reopens work that failed before.
         resent: Whether the task is a successor without the key: it serves only a group, or resumes a second history.
@@ -128,16 +129,16 @@ class Message(Record, frozen=True):
         history_format: The format that a worker needs for the records of that history.
         label_derived: Whether the producer gave no label, so that `label` shows the input.
         traceparent: The producer's W3C trace context, with `tracestate`. Both are cleared with the payload.
-        worker_format: From feature level 5, the `historyFormat` of the last delivery's worker. A retry inherits it, so
-            it marks a job as durable before its first record.
-        first_arrival: From feature level 5, the number of the first message that was sent during the last delivery.
-        first_id: From feature level 6, the `family_id` of the task that this one retries.
-        parent_id: From feature level 6, the `family_id` of the task whose handler sent this one.
-        unstreamed: From feature level 8, whether streams show only its questions.
-        error_source: From feature level 8, what has caused `error`, if the worker has named that.
-        declined_by: From feature level 8, the builds that could not replay the task, oldest first (see `builds`).
+        worker_format: The `historyFormat` of the last delivery's worker. A retry inherits it, so it marks a job as
+            durable before its first record.
+        first_arrival: The number of the first message that was sent during the last delivery.
+        first_id: The `family_id` of the task that this one retries.
+        parent_id: The `family_id` of the task whose handler sent this one.
+        unstreamed: Whether streams show only its questions.
+        error_source: What has caused `error`, if the worker has named that.
+        declined_by: The builds that could not replay the task, oldest first (see `builds`).
         needs_build: A build that has recorded some of its calls, and has not declined it.
-        hook_for: From feature level 8, for the job of a failure hook, the message ID of the task that has ended.
+        hook_for: For the job of a failure hook, the message ID of the task that has ended.
     """
 
     id: str
@@ -307,7 +308,10 @@ def tree_place(mailbox_id: str, root_id: str) -> tuple[str, str]:
 
 
 def awaiting_place(mailbox_id: str, root_id: str) -> tuple[str, str, bool]:
-    """Return the place in which those of tasks that await the key of a budget are counted at feature level 3."""
+    """Return the place in which those of tasks that await the key of a budget are counted.
+
+    Only the replay of a log of feature level 3 reads that count.
+    """
     return mailbox_id, root_id, True
 
 

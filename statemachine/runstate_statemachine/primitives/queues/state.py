@@ -47,7 +47,7 @@ class Settings(Record, frozen=True):
         retry_delay_seconds: Backoff after the first failed attempt. It doubles with each further attempt.
         dead_letter: Whether failed plain messages are kept as dead letters.
         needs: Resource requirements of tasks that have none of their own.
-        on_failure: From feature level 8, the kind of its failure hook. UNSET means undeclared.
+        on_failure: The kind of its failure hook. UNSET means undeclared.
     """
 
     backlog_limit: int | None = None

@@ -1,4 +1,4 @@
-"""Keep apart the messages that may be killing their workers. From feature level 3.
+"""Keep apart the messages that may be killing their workers.
 
 When a worker dies, all its leases expire, and the cluster cannot tell which message was the cause. If they were always
 redelivered together, all would run out of attempts. A message whose lease expires late in its attempts therefore

@@ -6,9 +6,9 @@ timeouts use lease time.
 
 Each quota has one deadline, `turn_at_ms`. With waiters, it is the time at which the first waiter can be served. The log
 entry that reaches it serves as many waiters as there are units for, without any client request. Without waiters, it is
-the time at which the quota is fully replenished, so that readers of an idle quota see it as full again. From feature
-level 4, that time is rounded up to a whole second. Every change that can move the deadline calls `reschedule`; nothing
-is written in between. `leasing.waiter_outcomes` keeps the outcomes of finished waiters.
+the time at which the quota is fully replenished, so that readers of an idle quota see it as full again. That time is
+rounded up to a whole second. Every change that can move the deadline calls `reschedule`; nothing is written in between.
+`leasing.waiter_outcomes` keeps the outcomes of finished waiters.
 
 To take units atomically with other resources, call `shortage` and then `take` in one operation.
 """

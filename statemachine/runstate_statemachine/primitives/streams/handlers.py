@@ -1,4 +1,4 @@
-"""The API operation that appends to the streams of running tasks. From feature level 7."""
+"""The API operation that appends to the streams of running tasks."""
 
 from typing import Annotated, Literal, TypeAlias
 
@@ -26,8 +26,8 @@ Outcome: TypeAlias = Literal["written", "full", "stale"]
 class NewPiece(Request, frozen=True):
     """Text to add to a part. `key` identifies the part within its job. `reset` first discards what the part had.
 
-    The other kinds than `model` and `text` need feature level 8, and so do these fields: `end` says that the part is
-    complete. `step` is the name of the step around a model call, and `stepNumber` is that step's record.
+    `end` says that the part is complete. `step` is the name of the step around a model call, and `stepNumber` is that
+    step's record.
     """
 
     key: Annotated[str, Meta(min_length=1, max_length=512)]

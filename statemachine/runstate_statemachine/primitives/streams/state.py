@@ -1,4 +1,4 @@
-"""The records of a stream, and its transitions from the first piece to its deletion. From feature level 7.
+"""The records of a stream, and its transitions from the first piece to its deletion.
 
 Invariants:
 
@@ -42,7 +42,7 @@ class Part(Record, frozen=True):
     """What the pieces of one part share.
 
     `job_id` is that of the job's first generation, in which `key` is unique. `scope_id` names its `Copies`, if any.
-    From feature level 8, `step` is the name of the step around a model call, and `step_number` is that step's record.
+    `step` is the name of the step around a model call, and `step_number` is that step's record.
     """
 
     job_id: str
@@ -89,12 +89,12 @@ class Stream(Record, frozen=True):
         keep_ms: How long it outlasts the job's success, if the last write asked for longer than usual.
         is_live: Whether the delivery that wrote last is still running.
         is_incomplete: Whether it has the marker.
-        is_full: Whether it takes no further pieces, except questions from feature level 8.
+        is_full: Whether it takes no further pieces, except questions.
         delete_at_ms: The wall time of its deletion, or of that deletion's next step.
         is_deleted: Whether the first step has run.
         copies_scope_id: The `scope_id` of its job's `Copies`, if it has any.
-        other_bytes: From feature level 8, the size of its copies and questions, which leave its own limit alone.
-        refuses_copies: From feature level 8, whether a copy has not fitted.
+        other_bytes: The size of its copies and questions, which leave its own limit alone.
+        refuses_copies: Whether a copy has not fitted.
     """
 
     id: str

@@ -98,11 +98,11 @@ class TaskAdmitted(Response, frozen=True):
     `retryOf` is the failed task that it replaces. In a bulk admission, a task with `reservations` also has the
     `requirements` that were applied. `run` is present if the task was submitted with `useRun`.
 
-    From feature level 4, `originId` is the task's first generation. If the task works for a retry, `retriedAt` is the
-    time of that retry, with which its handler can reopen earlier failures. `traceparent` and `tracestate` are as
-    submitted. `omitted` lists the options that the producer did not give although they would have applied.
-    `redelivered` is true if a handler may have started this work before: in an earlier attempt, before a postponement,
-    or in the task that this one retries. `hasHook` is true if a failure hook follows unless the task succeeds.
+    `originId` is the task's first generation. If the task works for a retry, `retriedAt` is the time of that retry,
+    with which its handler can reopen earlier failures. `traceparent` and `tracestate` are as submitted. `omitted` lists
+    the options that the producer did not give although they would have applied. `redelivered` is true if a handler may
+    have started this work before: in an earlier attempt, before a postponement, or in the task that this one retries.
+    `hasHook` is true if a failure hook follows unless the task succeeds.
     """
 
     task_id: str

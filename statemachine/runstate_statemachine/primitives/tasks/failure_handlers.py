@@ -86,9 +86,9 @@ class RetryFailedTasks(Request, frozen=True):
 class TasksRetried(ManyChanged, frozen=True):
     """The result of a bulk retry. `skipped` counts the tasks that cannot be retried.
 
-    `nextCursor` continues the operation, and is null after the last batch. From feature level 8, `leftOut` counts the
-    tasks that `skipSubAgents` has left out, and `orphans` those that were retried although their parent has ended.
-    Both are absent if they are 0.
+    `nextCursor` continues the operation, and is null after the last batch. `leftOut` counts the tasks that
+    `skipSubAgents` has left out, and `orphans` those that were retried although their parent has ended. Both are absent
+    if they are 0.
     """
 
     left_out: int | UnsetType = UNSET

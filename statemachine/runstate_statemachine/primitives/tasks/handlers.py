@@ -202,8 +202,7 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
 def cancel(context: Context, request: CancelTask) -> TaskView:
     """Cancel a task immediately, even if it is running.
 
-    A task that has already ended is unchanged. From feature level 3, the task keeps its input for a retry, unless
-    `discardInput` is true.
+    A task that has already ended is unchanged. The task keeps its input for a retry, unless `discardInput` is true.
 
     `byGroup` is for a caller that has decided its group. It affects only a task in a group's run or a `resent` one, and
     acts like the finalization of the group: a running task can still be completed, and the task can be reopened.

@@ -77,7 +77,7 @@ class NewRecord(Request, frozen=True, kw_only=True):
     random string of up to 64 letters, digits, `_` and `-`.
 
     An outcome that receives nothing can name a topic that it `closes`. The topic then takes no message until that
-    record is discarded. From feature level 8, an outcome that has `failed` and receives nothing withdraws its wait.
+    record is discarded. An outcome that has `failed` and receives nothing withdraws its wait.
     """
 
     number: Number
@@ -135,9 +135,9 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     `historyFormat` is at least `format`.
 
     If a message has named a wait, the wait's outcome must receive it. Otherwise the error is CONFLICT, with the number
-    of that outcome in `missedAnswer`. The same holds for an outcome that closes a topic with a pending message.
-    From feature level 7, it is also CONFLICT if a request with a `format` below 4 receives a `$runstate.message`
-    reference into the SDKs' payload store.
+    of that outcome in `missedAnswer`. The same holds for an outcome that closes a topic with a pending message. It is
+    also CONFLICT if a request with a `format` below 4 receives a `$runstate.message` reference into the SDKs' payload
+    store.
 
     Success deletes the history's content, after the `keepMs` of the last append if that has one.
 
@@ -189,13 +189,13 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
 
 
 def _refuse_stored_message(context: Context, history: History, number: int) -> None:
-    """Raise CONFLICT for a reference, which a released worker would give to its handler in place of the data."""
+    """Raise CONFLICT for a reference, which a worker of this format would give to its handler as the data."""
     message = histories.find_message(context, history, number)
     if message is not None and _STORED_MESSAGE.fullmatch(message.data):
         raise ApiError(
             CONFLICT,
-            f"failed to receive message {number}: it is in a payload store, from which SDK 0.4.0 and earlier read no "
-            "messages; upgrade this worker",
+            f"failed to receive message {number}: it is in a payload store, from which a worker of this history "
+            "format reads no messages; upgrade this worker",
         )
 
 

@@ -105,9 +105,9 @@ class Steps(Response, frozen=True, kw_only=True):
     `historyId` is the same for all generations and after an import, and differs between clusters. `recordCount` and
     `bytes` count against the limits. Records with a `delivery` up to `importedDelivery` were appended before an import,
     so the IDs in their bodies are invalid. `keepMs` is that of the last append. A task that has succeeded has its
-    content only if there is a `keptUntil`. With `bodies`, the first page then has its `input`, from feature level 8.
-    `undone` is true if a failure hook has undone the steps, so that a retry discards them.
-    While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is empty.
+    content only if there is a `keptUntil`. With `bodies`, the first page then has its `input`. `undone` is true if a
+    failure hook has undone the steps, so that a retry discards them. While `more` is true, continue after `nextRecord`
+    and `nextMessage`, even if this page is empty.
     """
 
     history_id: str

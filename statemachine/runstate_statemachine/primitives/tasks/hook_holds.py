@@ -1,4 +1,4 @@
-"""Record that a worker may still run code of a task, so that the task's failure hook waits. From feature level 8.
+"""Record that a worker may still run code of a task, so that the task's failure hook waits.
 
 A hold belongs to one delivery, and can outlast its lease. An attempt that has timed out, for example, may still be in a
 step when the next one fails for good. A hold expires by itself, because its worker may die.

@@ -1,4 +1,4 @@
-"""Submit a job for each task that ends without success, if its queue has a failure hook. From feature level 8.
+"""Submit a job for each task that ends without success, if its queue has a failure hook.
 
     DUE <-> WAITING         DUE -> SUBMITTED <-> FAILED         any state -> deleted
 

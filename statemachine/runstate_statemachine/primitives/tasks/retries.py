@@ -1,4 +1,4 @@
-"""Retry a failed task as a new generation. From feature level 3, the same applies to one that a client cancelled.
+"""Retry a task that has failed, or that a client cancelled, as a new generation.
 
 A final state never changes, so a retry creates a new task with the same key and input. The failed task stays FAILED and
 names its successor. Each generation therefore has its own ID, tokens and result. Lease generations continue from those
@@ -13,13 +13,13 @@ group keeps its member and its outcome. That ancestor may already use the key, a
 - A task whose TTL has passed gives up the key.
 
 Subscriptions stay with the generation that was subscribed to. A new task inherits the history of the one it retries.
-From feature level 5, two tasks get one successor only if it can resume every history that they have. Otherwise the
-retried task is resent, as described below, and the task that has the key is left alone.
+Two tasks get one successor only if it can resume every history that they have. Otherwise the retried task is resent, as
+described below, and the task that has the key is left alone.
 
-From feature level 4, a retry also reaches the work that its task waits for. The cluster does not know what that is, so
-the new task carries the time of the retry, and its handler *reopens* each older failure that it meets. Reopened tasks
-inherit the time, so one retry reopens each failure once, at any depth. A member that its group's caller reopens is
-*resent*: it does not take the key, so that caller can cancel it without affecting anyone else.
+A retry also reaches the work that its task waits for. The cluster does not know what that is, so the new task carries
+the time of the retry, and its handler *reopens* each older failure that it meets. Reopened tasks inherit the time, so
+one retry reopens each failure once, at any depth. A member that its group's caller reopens is *resent*: it does not
+take the key, so that caller can cancel it without affecting anyone else.
 """
 
 from enum import Enum, auto
@@ -369,7 +369,7 @@ def _lasting_obstacle(view: View, task: Message) -> str | None:
         return f"it is {state_of(view, task)}, and only a FAILED job or one that a client cancelled can be retried"
     if not task.payload:
         return (
-            f"its input was not kept, because it failed at feature level 1 or was imported without it; {_SUBMIT_AGAIN}"
+            f"its input was not kept, because it failed in an old release or was imported without it; {_SUBMIT_AGAIN}"
         )
     run = destination(view, task.scope_id)
     if run is None:

@@ -103,7 +103,7 @@ JSON_NAMES = dict(zip(NewRunTask.__struct_fields__, NewRunTask.__struct_encode_f
 def later_fields(new: type[NewTask], *, bulk: bool = False) -> dict[str, int]:
     """Return the `later_fields` of an operation that takes one such task or, with `bulk`, a list named `tasks`."""
     own = {name: level for name, level in _FIELD_LEVELS.items() if name in new.__struct_fields__}
-    if bulk:  # these operations exist from level 2
+    if bulk:  # the `since` of these operations already covers the fields of level 2
         return {f"tasks.{JSON_NAMES[name]}": level for name, level in own.items() if level > 2}
     return LATER_FIELDS | own
 

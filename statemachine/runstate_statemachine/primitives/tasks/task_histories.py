@@ -1,4 +1,4 @@
-"""Link a task and its retries to their history. From feature level 4.
+"""Link a task and its retries to their history.
 
 Every generation names the history, but only the newest owns it. That task repeats the history's format, because the
 dispatch index reads nothing but the task.

@@ -101,36 +101,28 @@ class TaskView(Response, frozen=True):
     `holder` and `leaseExpiresAt` are present while the task is RUNNING.
     `outcome` is the result of a task that SUCCEEDED, or null if the worker returned none.
     `outcomeReason` says why a task ended in any other state.
-    `lastError` is the error of the last failed attempt. From feature level 3, that includes an expired lease.
+    `lastError` is the error of the last failed attempt, even if its lease expired.
     `delayedUntil` is present while delivery is delayed.
     `workLimit` names the work limit in which the task takes a slot.
     `requirements` is absent if the queue's requirements apply.
     `subscribers` is the number of subscribers.
     `endedAt` is when the final state was recorded.
-
-    From feature level 2:
     `label` names the task for people.
     `generation` is 1, and one higher for each retry. `retryOf` is the failed task that this one replaces, and
     `retriedAs` is the task that replaces this one.
     `traceback` is that of the last failed attempt, and `input` is that of an ended task that kept it. Only
     `GET /tasks/{taskId}` returns these two.
-
-    From feature level 3:
     `startedAt` and `lastHolder` describe the current or last attempt. `ttlMs`, `useRun`, `partition` and `perPartition`
     are as submitted. `postponed` is true if the worker asked for the current delay. `lastEvent` is the latest
     application event.
-
-    From feature level 4:
     `originId` is the first generation, if that is another task. `retriedAt` is the time of the retry for which the task
     works. `resent` is true for a successor that does not have the key. `cause` is the refusal that failed the last
     attempt. `steps` is present if the task has a history, and is the number of records that were appended to it.
-
-    From feature level 6:
     `parentId` is the first generation of the task whose handler sent this one.
-
     `waitsFor` is present while the task waits for a message or for other tasks. Only reads of `/tasks` return it.
-    From feature level 8, `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only
-    `GET /tasks/{taskId}` returns it. `declinedBy` lists the builds that could not replay an unfinished task.
+    `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only `GET /tasks/{taskId}`
+    returns it.
+    `declinedBy` lists the builds that could not replay an unfinished task.
     `hookFor` is present in the job of a failure hook, and is the task that has ended. That task has a `hook` until the
     hook has succeeded or is given up.
     """
@@ -197,7 +189,7 @@ def public_state(status: MessageStatus) -> State:
 
 
 def failure_text(task: Message) -> str:
-    """Return why the last attempt of a failed task failed. Below level 3, an expiry leaves an earlier error."""
+    """Return why the last attempt of a failed task failed. In an old record, an expiry has not set `error`."""
     if task.reason.startswith(budget_keys.REASON):
         return task.reason
     if not task.returned and task.lease is not None:

@@ -229,10 +229,7 @@ def _require_same(view: View, timer: Timer, asked: Recurrence | None) -> None:
         remedy = "use those or another name" if view.feature_level < 3 else "to change it, set `update` to true"
         message = f"timer {timer.name!r} already exists with different settings: {what}; {remedy}"
         if view.feature_level < 3 and timer.state == CANCELLED:
-            message = (
-                f"timer {timer.name!r} was cancelled, and keeps its name below feature level 3; use another name, or "
-                "upgrade all nodes and raise the level with `runstate cluster feature-level`"
-            )
+            message = f"timer {timer.name!r} was cancelled, and keeps its name; use another name"
         raise ApiError(CONFLICT, message, differs=differs)
 
 
@@ -253,8 +250,8 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
     """Get a timer of a run by name, or create it.
 
     An existing timer keeps its original time, whatever time the request gives. Fails with NOT_FOUND if the timer does
-    not exist and no time is given, and with CONFLICT if it exists with a different recurrence. From feature level 3, a
-    request with a time replaces a cancelled timer with a new one, which has a new ID.
+    not exist and no time is given, and with CONFLICT if it exists with a different recurrence. However, a request with
+    a time replaces a cancelled timer with a new one, which has a new ID.
 
     With `update`, an existing timer takes the request's time or recurrence, and keeps its ID and its unacknowledged
     firings. That fails with CONFLICT if the timer has fired and is, or would become, a one-shot timer with that firing.

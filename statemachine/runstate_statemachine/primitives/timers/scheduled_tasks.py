@@ -1,4 +1,4 @@
-"""The task that a timer submits when it is a queue's schedule. From feature level 3.
+"""The task that a timer submits when it is a queue's schedule.
 
 The task's key contains the scheduled time, so no time is submitted twice, even by a schedule that was created again.
 """

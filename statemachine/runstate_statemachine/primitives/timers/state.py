@@ -6,8 +6,8 @@ every client that saw it may act on it, and a repeated ack with the same token s
 
 When a run ends, its armed timers are cancelled. Readers see this immediately (`effective_state`), and the records are
 updated in bounded steps. A firing can be acked for ACK_TIMEOUT_MS, even after the run has ended. An unnamed timer is
-purged RETENTION_MS after it ends. A named timer lives as long as its run, so that the name cannot be armed twice. From
-feature level 3, a new timer can take the name of a cancelled one, which is then purged RETENTION_MS later.
+purged RETENTION_MS after it ends. A named timer lives as long as its run, so that the name cannot be armed twice. Only
+a cancelled timer gives up its name to a new one, and is then purged RETENTION_MS later.
 
 A recurring timer stays ARMED until it is cancelled or its run ends. Its next time (see `recurrence`) is either known,
 or awaiting computation by the leader (`after_ms`), or paused until a firing is acked.

@@ -61,8 +61,8 @@ class StoppedWork(Response, frozen=True):
 def cancellations(view: View, request: ListCancellations) -> Cancellations:
     """List those of the given messages and tasks that were cancelled or whose deadline has passed.
 
-    A worker asks about its deliveries, so that it can stop them before their next renewal. Unknown IDs are ignored.
-    From feature level 4, it also lists a delivery whose group no longer needs it, or whose own run was cancelled.
+    A worker asks about its deliveries, so that it can stop them before their next renewal. Unknown IDs are ignored. The
+    response also lists a delivery whose group no longer needs it, or whose own run was cancelled.
     """
     found = []
     for message in map(view.rows(MESSAGES).get, request.message_ids):

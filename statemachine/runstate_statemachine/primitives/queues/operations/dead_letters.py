@@ -53,8 +53,8 @@ class DeadMessageState(Response, frozen=True):
 class DeadMessage(Response, frozen=True):
     """A dead letter.
 
-    `attempt` counts its deliveries. `reason` says why delivery stopped. `error` is that of the last failed
-    attempt. From feature level 3, that includes an expired lease.
+    `attempt` counts its deliveries. `reason` says why delivery stopped. `error` is that of the last failed attempt,
+    even if its lease expired.
     """
 
     id: str

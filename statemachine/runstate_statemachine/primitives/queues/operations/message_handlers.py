@@ -378,7 +378,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     delay_ms = request.delay_ms
     later: tuple[object, ...] = (traceback, delay_ms, request.discard_input)
     if later == ("", None, False):
-        later = ()  # the digests of feature level 1 must not change
+        later = ()  # stored digests must not change
     cause = UNSET if request.cause is None else request.cause.stored()
     digest = request_digest("nack", request.retry, error, request.delay_seconds, *later, *(cause or ()))
     if delay_ms is None and request.delay_seconds is not None:

@@ -1,11 +1,10 @@
-"""Admission of tasks that require a split budget. From feature level 3.
+"""Admission of tasks that require a split budget.
 
 Tasks of many runs share a dispatch bucket, so selection cannot check their keys. Admission does so for the task that it
 has selected. If a key is short, the task is marked with that account, which moves it to a bucket of that key. There it
 holds back no other key. Only keys that are short have a bucket.
 
-From level 4, the task is also *parked*: selection ignores its bucket until the account changes (see `unparking`). At
-level 3, every selection checks every such bucket, so their number is limited.
+The task is also *parked*: selection ignores its bucket until the account changes (see `unparking`).
 
 A task that waiting cannot help fails instead, and can be retried.
 """
@@ -24,7 +23,7 @@ from runstate_statemachine.primitives.queues.resources import ResourceRequiremen
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, VALIDATION_FAILED, ApiError, ErrorCode
 
-AWAITED_MAX = 1_000  # buckets of tasks that await a key, per queue and run tree, at feature level 3
+AWAITED_MAX = 1_000  # buckets that await a key, per queue and run tree; only for replaying logs of feature level 3
 REASON = "budget_refused"
 
 

@@ -214,7 +214,7 @@ def _candidates(view: View, index: DispatchIndex, at: object, admission: bool) -
 
 
 def _shortage_for_selection(view: View, queue: Queue, wants: BucketKey, known: ShortageCache) -> Shortage | None:
-    """From feature level 4, a task whose key is short must be selected, so that admission parks it."""
+    """Ignore the key of a bucket: a task whose key is short must be selected, so that admission parks it."""
     return bucket_shortage(view, queue, without_key(wants) if wants[2] and view.feature_level >= 4 else wants, known)
 
 

@@ -1,4 +1,4 @@
-"""Return parked tasks to admission when their budget key may have money again. From feature level 4.
+"""Return parked tasks to admission when their budget key may have money again.
 
 Invariant: the account of a parked task is short, or a due item is about to unpark the task. Unparking checks nothing,
 because admission parks a task again if necessary. It undoes one parking, so it never costs more than those did.
