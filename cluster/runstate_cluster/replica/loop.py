@@ -445,8 +445,7 @@ class RaftLoop:
             if self.is_active_leader():
                 self.level_raiser.step()
                 self.member_changes.step(now)
-                if self._machine.is_served:
-                    self.memory_ceiling.step(now)
+                self.memory_ceiling.step(now)
             self.snapshots.hash_check.propose_if_due(now)
             self.replication.send(now, broadcast=self.leader_reads.start_round())
             self.transfer.step()

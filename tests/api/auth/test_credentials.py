@@ -56,7 +56,7 @@ def test_unreadable_key_file_error_states_the_cause(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match=r"failed to read .*: No such file"):
         read_keys(tmp_path / "operator.key", "operator_key_file")
     (tmp_path / "binary").write_bytes(b"\xff\xfe" * 20)
-    with pytest.raises(KeyFileError, match=r"failed to read .*: it is .*; save it as UTF-8"):
+    with pytest.raises(KeyFileError, match=r"failed to read .*: it is not UTF-8 text. Save it as UTF-8"):
         read_keys(tmp_path / "binary", "operator_key_file")
 
 

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import uvloop
 
@@ -145,6 +146,18 @@ def test_all_nodes_get_the_same_genesis(tmp_path: Path, count: int) -> None:
         assert {three.directory(name).cluster_id for name in three.peers} == {cluster_id}
 
     nodes(uvloop.new_event_loop, tmp_path, work, count)
+
+
+def test_the_cluster_begins_at_the_level_that_every_node_allows(tmp_path: Path) -> None:
+    async def work(three: Nodes) -> None:
+        three.wait("n1", "n3")
+        held = msgspec.structs.replace(three.config("n2"), max_feature_level=8)
+        three.waiting["n2"] = asyncio.create_task(await_genesis(held, three.directory("n2")))
+        await bootstrap(three.peers)
+        await three.begun()
+        assert read_genesis(three.genesis("n1")).feature_level == 8
+
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
 def test_nodes_may_start_after_the_bootstrap(tmp_path: Path) -> None:

@@ -22,10 +22,10 @@ from tests.cluster.support.loops import AsyncioLoop, run
 
 def test_responder_handles_only_bootstrap_requests(tmp_path: Path) -> None:
     directory = open_data_directory(tmp_path, "n1")
-    answers = BootstrapResponder(directory, {"n1"})
+    answers = BootstrapResponder(directory, {"n1"}, feature_level=8)
     for frame in (None, 7, [], ["bootstrap"], ["bootstrap?", 1], ["genesis", b"", 1], {"genesis": b""}):
         assert answers(frame) is None
-    assert answers(["bootstrap?"]) == ["bootstrap", PROTOCOL, "n1", directory.incarnation, None, None, None, None]
+    assert answers(["bootstrap?"]) == ["bootstrap", PROTOCOL, "n1", directory.incarnation, None, None, None, None, 8]
     refused = answers(["genesis", b"garbage"])
     assert refused is not None
     assert refused[0] == "refused"

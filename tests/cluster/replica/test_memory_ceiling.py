@@ -237,12 +237,12 @@ def test_runs_in_use_are_skipped_and_do_not_keep_other_spaces_from_making_room(l
 
 
 @pytest.mark.usefixtures("leader")
-def test_nothing_is_purged_below_feature_level_4():
+def test_nothing_is_purged_before_old_data_is_raised():
     leader = Leader(feature_level=3)
     leader.add_runs(99)
     leader.wait(n1=0.9)
     assert (leader.records(), leader.proposed) == (100, 0)
-    leader.driver.raise_feature_level(4)
+    leader.driver.raise_feature_level(8)
     leader.wait()
     assert leader.records() == 90
 

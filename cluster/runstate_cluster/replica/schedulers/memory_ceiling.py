@@ -69,7 +69,7 @@ class MemoryCeilingProposer:
 
     def step(self, now: float) -> None:
         """Propose a change if one is needed. Call only on a leader that has applied its no-op entry."""
-        if now < self._next_at or self._queue.paused:
+        if now < self._next_at or self._queue.paused or not self._machine.is_served:
             return
         self._next_at = now + INTERVAL_S
         readings = self._steady_readings(now)
