@@ -8,11 +8,9 @@ from typing import Any
 
 import pytest
 
-from runstate_statemachine.schema import log_entry
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.mailbox import ME, WAIT_MS, Box, settled
-from tests.api.support.server import Api, Reply, served, serving
-from tests.api.support.steady_loop import run_steadily
+from tests.api.support.server import Api, Reply, served
 
 SINGLE = 0  # instead of a number of slots: a worker that uses `POST /tasks/admit`
 
@@ -86,19 +84,6 @@ async def test_workers_of_several_runs_ask_for_no_more_than_a_shared_pool_has(ap
     await api.call("POST", f"/grants/{held['grantId']}/release", {"token": held["token"]})
     assert sorted(await shares(api, workers)) == [0, 0, 0, 2, 2, 2]
     assert first.written("tasks.admit-many") == 3
-
-
-def test_at_feature_level_1_a_bulk_admission_fails_instead_of_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with serving() as api:
-            box = await Box.made(api)
-            (single,) = await park(box, [SINGLE])
-            assert (await box.admit_many(8, WAIT_MS)).code == "NOT_FOUND"
-            await box.submit("t")
-            assert (await single)["taskKey"] == "t"
-
-    monkeypatch.setattr(log_entry, "FEATURE_LEVEL", 1)
-    run_steadily(scenario())
 
 
 @served

@@ -160,7 +160,7 @@ def test_backup_and_recovery_work_when_no_initial_member_is_left(single: Cluster
         assert_intact(restored, space, run_id)
 
 
-def test_an_upgraded_baseline_cluster_grows_only_at_level_2(single: Cluster, tmp_path: Path) -> None:
+def test_a_cluster_that_began_at_level_1_grows(single: Cluster) -> None:
     (first,) = single.nodes
     first.tree = baseline_tree(1)
     first.command = ("-m", cli_module(first.tree))
@@ -171,11 +171,5 @@ def test_an_upgraded_baseline_cluster_grows_only_at_level_2(single: Cluster, tmp
     single.restart([first])
 
     second = single.spare("n2")
-    refused = members.command(single, "add", second.id, single.member_address(second))
-    assert refused.status != 0
-    assert "runstate cluster feature-level 2" in refused.err
-    members.wait_for_agreement(single)
-
-    succeeds(tmp_path, "cluster", "feature-level", "2", *operator_flags(single))
     members.add(single, second)
     assert_intact(single, space, run_id)

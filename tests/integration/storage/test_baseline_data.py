@@ -418,7 +418,7 @@ def command(folder, *arguments):
 
 def check_auto_purge(folder, written):
     """The raise must not start a purge that the data's level lacked."""
-    (space,) = json.loads(command(folder, "space", "list", "--json"))["spaces"]
+    (space,) = json.loads(command(folder, "space", "list", "--json"))
     assert space["settings"]["autoPurge"] == (written.level >= 4)
 
 

@@ -62,8 +62,6 @@ def describe_missing(view: View, budget: Budget) -> str:
 def _remedy(view: View, budget: Budget) -> str:
     if (end := current(view, budget).end) is None:
         return "It never resets, so ask for the current period"
-    if view.feature_level < 4:
-        return f"To keep the current period, finish the upgrade before {end}"
     return f"The current period becomes the previous one at {end}"
 
 

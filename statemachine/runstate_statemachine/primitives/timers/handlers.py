@@ -28,7 +28,6 @@ from runstate_statemachine.primitives.timers.recurrence import (
 )
 from runstate_statemachine.primitives.timers.state import (
     ARMED,
-    CANCELLED,
     FIRED,
     FIRINGS,
     TIMERS,
@@ -206,7 +205,7 @@ def _look_up(view: View, request: DeclareTimer) -> TimerView | None:
     if names_a_time:
         if timers.is_replaceable(view, timer) or (request.update and _changes_times(timer, request)):
             return None
-        _require_same(view, timer, _recurrence(request))
+        _require_same(timer, _recurrence(request))
     return timer_view(view, timer)
 
 
@@ -220,16 +219,14 @@ def _changes_times(timer: Timer, request: DeclareTimer) -> bool:
     return bool(shift_ms if request.every_seconds is None else shift_ms % (request.every_seconds * 1000))
 
 
-def _require_same(view: View, timer: Timer, asked: Recurrence | None) -> None:
+def _require_same(timer: Timer, asked: Recurrence | None) -> None:
     """Raise CONFLICT if the timer has a different recurrence. The first firing time is not compared."""
     fields, requested = recurrence.facts(timer.recurrence), recurrence.facts(asked)
     differs = sorted(field for field in {**fields, **requested} if fields.get(field) != requested.get(field))
     if differs:
         what = ", ".join(f"{field} is {repr(fields[field]) if field in fields else 'not set'}" for field in differs)
-        remedy = "use those or another name" if view.feature_level < 3 else "to change it, set `update` to true"
+        remedy = "to change it, set `update` to true"
         message = f"timer {timer.name!r} already exists with different settings: {what}; {remedy}"
-        if view.feature_level < 3 and timer.state == CANCELLED:
-            message = f"timer {timer.name!r} was cancelled, and keeps its name; use another name"
         raise ApiError(CONFLICT, message, differs=differs)
 
 

@@ -67,7 +67,6 @@ def test_an_upgrade_keeps_the_whole_current_period_but_not_the_one_before():
     customers.serve("acme", "1")
     customers.pass_time(31 * DAY_MS)
     customers.serve("globex", "2")
-    assert "finish the upgrade before" in customers.bill().message
     customers.pass_time(14 * DAY_MS)
     customers.driver.raise_feature_level(4)
     customers.serve("acme", "4")

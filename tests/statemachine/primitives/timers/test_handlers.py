@@ -173,6 +173,5 @@ def test_a_timer_cancelled_at_level_2_keeps_its_name_until_level_3() -> None:
     assert declare(driver, run, every_seconds=60)["id"] == old
     conflict = declare(driver, run, every_seconds=90)
     assert conflict.code == "CONFLICT"
-    assert "was cancelled, and keeps its name; use another name" in conflict.message
     driver.raise_feature_level(3)
     assert declare(driver, run, every_seconds=90).status == 201
