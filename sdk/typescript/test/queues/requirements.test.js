@@ -122,7 +122,7 @@ describe('the budget of a queue', { concurrency: true }, () => {
   ]) {
     it(`is charged for a job that gather has cancelled, and that ${reaction === fail ? 'throws' : 'returns'}`, async (t) => {
       useTimings(FREQUENT_CHECKS);
-      const { rs, serve, spends } = await startWithBudget(t, 2);
+      const { rs, serve, spends } = await startWithBudget(t);
       const both = deferred();
       const handler = async (slow) => {
         if (!slow) return both.promise;
@@ -141,7 +141,7 @@ describe('the budget of a queue', { concurrency: true }, () => {
     ['worker', {}, { budget: PRICED }, 0.0004],
   ]) {
     it(`is charged if only the ${side} names it`, async (t) => {
-      const { server, rs, serve, spends } = await startWithBudget(t, 2);
+      const { server, rs, serve, spends } = await startWithBudget(t);
       await rs.queue('ask', String, worker).send('How?');
       serve();
       await server.client().queue('ask', producer)('Why?');
@@ -150,7 +150,7 @@ describe('the budget of a queue', { concurrency: true }, () => {
   }
 
   it('is charged by a worker whose API key can only work', async (t) => {
-    const { server, rs, serve, spends } = await startWithBudget(t, 2);
+    const { server, rs, serve, spends } = await startWithBudget(t);
     await rs.queue('ask', String, { budget: PRICED }).send('How?');
     await server.client().queue('ask').send('Why?');
     const worker = server.client({ apiKey: (await server.http('POST', '/keys', { permissions: ['work'] })).key });
@@ -159,7 +159,7 @@ describe('the budget of a queue', { concurrency: true }, () => {
   });
 
   it("is charged together with another that the job's producer names", async (t) => {
-    const { server, rs, serve, spends, run } = await startWithBudget(t, 2);
+    const { server, rs, serve, spends, run } = await startWithBudget(t);
     await rs.setup({ budgets: { team: { limit: 5 } } });
     rs.queue('ask', String, { budget: PRICED });
     serve();
@@ -173,7 +173,7 @@ describe('the budget of a queue', { concurrency: true }, () => {
 for (const kind of ['serve', 'consume']) {
   /** Submits a task that has one attempt. `work` processes it until it has ended, and returns its state. */
   async function startWithTask(t) {
-    const started = await startWithBudget(t, 2);
+    const started = await startWithBudget(t);
     const { rs } = started;
     await rs.mailboxes.ensure('ask', { maxAttempts: 1 });
     const mailbox = rs.scope(await rs.runId()).mailbox('ask');
