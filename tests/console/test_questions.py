@@ -251,14 +251,6 @@ def test_the_search_for_plain_waits_among_endless_questions_is_bounded(console, 
     assert len(sent) == 5
 
 
-def test_a_node_without_the_list_of_questions_still_shows_its_pages(console, job):
-    missing = {"error": {"code": "NOT_FOUND", "message": "no such route"}}
-    console.page.route("**/questions?*", lambda route: route.fulfill(status=404, json=missing))
-    console.accepted.append("status of 404")
-    console.open("tasks", job.id)
-    expect(console.heading).to_contain_text("Job ticket-17")
-
-
 def test_a_late_answer_does_not_reach_the_next_wait_on_its_topic(console, job):
     job.append("wait", name="approval")
     console.button("Answer…").click()

@@ -26,7 +26,7 @@ def test_pages_work_and_a_change_is_refused_until_the_cluster_has_risen(browser,
             cluster.stop()
             cluster.configure(node, max_feature_level=9)
             cluster.restart([node])
-            eventually(lambda: node.operator_call("GET", "/cluster").body["featureLevel"] == 9)
+            eventually(lambda: node.operator_call("GET", "/cluster").body["featureLevel"] == 9, what="the raise")
             console.dialog_button("Pause queue").click()
             console.expect_toast("paused")
             assert space.do(node, "GET", f"/mailboxes/{queue}")["paused"]

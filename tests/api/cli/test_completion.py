@@ -23,7 +23,7 @@ OFFERED = [
     ("completion ", "fish"),
     ("node --log-f", "--log-format"),
     ("jobs --limit ", ""),
-    ("tasks --st", "--state"),
+    ("jobs --st", "--state"),
     ("up --on", ""),
     ("node --config fi", "file"),
 ]

@@ -96,5 +96,7 @@ def test_an_export_is_imported_only_once_the_cluster_has_risen(tmp_path):
         cluster.stop()
         cluster.configure(node, max_feature_level=9)
         cluster.restart([node])
-        eventually(lambda: "uses feature level 9" in run(tmp_path, "cluster", "feature-level", *flags).out)
+        eventually(
+            lambda: "uses feature level 9" in run(tmp_path, "cluster", "feature-level", *flags).out, what="the raise"
+        )
         assert run(tmp_path, "space", "import", "export", *flags).status == 0

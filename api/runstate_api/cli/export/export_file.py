@@ -49,8 +49,10 @@ def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
                     yield number, _parse(text)
     except OSError as error:
         raise CommandError(f"failed to read {file}: {error.strerror}") from None
-    except UnicodeError:
-        raise CommandError(f"failed to read {file}: it {NOT_UTF_8} If it was truncated, copy it again.") from None
+    except UnicodeDecodeError as error:
+        if error.reason == "unexpected end of data":
+            raise CommandError(f"{file} is truncated: it ends inside a character. {COPY_AGAIN}") from None
+        raise CommandError(f"failed to read {file}: it {NOT_UTF_8}") from None
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         if _is_cut_off(text, error):
             raise CommandError(f"{file} is truncated: it ends inside line {number}. {COPY_AGAIN}") from None

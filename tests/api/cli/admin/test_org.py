@@ -33,7 +33,7 @@ def test_plan_is_set_and_usage_is_shown(cluster: Cluster, tmp_path: Path) -> Non
     assert line.split() in [other.split() for other in here.out.splitlines()]
     assert here.out.endswith("operations in this space: 1\n")
     (tmp_path / "api.key").write_text(space.key)
-    assert run(tmp_path, "usage", "--api-key-file", "api.key", *operator).out == here.out
+    assert run(tmp_path, "usage", "--api-key-file", "api.key", "--endpoints", cluster.urls[0]).out == here.out
 
 
 def test_spaces_and_organizations_are_suspended_and_resumed(cluster: Cluster, tmp_path: Path) -> None:

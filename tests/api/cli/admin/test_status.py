@@ -141,8 +141,8 @@ def test_lag_is_unknown_for_a_node_that_never_replicated(
     match: int, lag: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     members = [
-        {"id": "n1", "url": "http://n1", "match": 100, "lag": 0},
-        {"id": "n2", "url": None, "match": match, "lag": 100 - match},
+        {"id": "n1", "url": "http://n1", "match": 100, "lag": 0, "membership": "voter"},
+        {"id": "n2", "url": None, "match": match, "lag": 100 - match, "membership": "voter"},
     ]
     down = Probe("http://n2", reachable=False, problem="connection refused", body={})
     told(monkeypatch, [ready("n1", "leader"), down], lambda url: {"members": members})
