@@ -80,8 +80,9 @@ def test_a_429_keeps_its_tokens_and_pauses_only_if_that_helps(cluster, settlemen
     response = httpx2.Response(429, headers=case["headers"], json={"error": {"message": case["message"]}})
     request = {"model": "large", "max_tokens": case["maxTokens"], "p": "the " * case["words"]}
     client_of(cluster.meter(prices=PRICES, tpm=case["tpm"]), lambda _: response).post(CHAT, json=request)
-    (quota,) = settlements[0]["quotas"]
-    assert (quota["units"], quota.get("cooldownMs"), cluster.money()) == (case["tokens"], case["pauseMs"], (0, 0))
+    pauses = [quota["cooldownMs"] for quota in settlements[0]["quotas"] if "cooldownMs" in quota]
+    assert pauses == ([] if case["pauseMs"] is None else [case["pauseMs"]])
+    assert (units(settlements[0]), cluster.money()) == ({"tpm": case["tokens"]}, (0, 0))
 
 
 def caching_client(cluster, **options):

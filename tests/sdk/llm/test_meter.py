@@ -5,7 +5,6 @@ import gc
 import pickle  # noqa: TID251  users hand meters and errors to other processes
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime
 from decimal import Decimal
 
 import httpx2
@@ -13,7 +12,7 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
-from runstate.llm import Meter, accounting
+from runstate.llm import Meter, accounting, pauses
 from tests.sdk.support.proxy import Proxy
 
 CHAT = "/v1/chat/completions"
@@ -44,7 +43,9 @@ def open_stream(client, provider):
 
 
 def units(fields):
-    return {quota["name"].removeprefix("llm:"): quota["units"] for quota in fields["quotas"]}
+    """Return what a settlement charges to the meter's own quotas."""
+    own = [quota for quota in fields["quotas"] if quota["name"] not in (pauses.BY_HOST, pauses.BY_MODEL)]
+    return {quota["name"].removeprefix("llm:"): quota["units"] for quota in own}
 
 
 @both
@@ -104,10 +105,11 @@ def test_a_deleted_budget_is_declared_again(cluster, provider):
 def test_a_model_has_its_own_limits_and_cooldown(cluster, provider):
     meter = cluster.meter(rpm=100, models={"gpt-4o": {"rpm": 50, "budget": 1}}, timeout=0)
     post(meter, provider.url, chat("gpt-4o"))
+    assert cluster.quota("gpt-4o:rpm")["unitsLimit"] == 50
     assert cluster.money("llm:gpt-4o") == cluster.money() == (provider.bill, 0)
-    provider.enqueue(status=429, retry_after="600")
+    provider.enqueue(status=429, retry_after="30")
     post(meter, provider.url, chat("gpt-4o"))
-    with pytest.raises(runstate.TimeoutError, match="llm:gpt-4o:rpm"):
+    with pytest.raises(runstate.TimeoutError, match="llm:model:cooldown"):
         post(meter, provider.url, chat("gpt-4o"))
     assert post(meter, provider.url, chat("gpt-4o-mini")).status_code == 200
 
@@ -134,12 +136,10 @@ def test_a_meter_bypasses_the_limits_that_it_omits(cluster, provider):
     assert cluster.money() == (0, 0)
 
 
-def test_a_cooldown_lasts_at_most_an_hour(cluster, provider):
+def test_a_cooldown_lasts_at_most_an_hour(cluster, provider, settlements):
     provider.enqueue(status=429, retry_after="86400")
     post(cluster.meter(rpm=10), provider.url, chat())
-    quota = cluster.quota("rpm")
-    pause = datetime.fromisoformat(quota["cooldownUntil"]) - datetime.fromisoformat(quota["createdAt"])
-    assert 3600 <= pause.total_seconds() < 3700
+    assert [quota["cooldownMs"] for quota in settlements[0]["quotas"] if "cooldownMs" in quota] == [3_600_000]
 
 
 @both

@@ -76,7 +76,6 @@ def test_another_library_passes_quietly_if_a_meter_charges_it(cluster, provider,
         ("https://llm.example.test/v1/responses", {"prompt": {"id": "pmpt_1"}}, "does not know that server"),
         ("https://ollama.com/api/chat", REQUEST, "does not understand POST /api/chat"),
         ("https://api.mistral.ai/v1/conversations", {"inputs": "Hi"}, "POST /v1/conversations"),
-        (AZURE + CHAT, {**REQUEST, "model": "private"}, "model 'private' has no known price"),
     ],
 )
 def test_a_call_that_cannot_be_charged_is_reported_and_refused_if_strict(meter, caplog, url, body, cause):

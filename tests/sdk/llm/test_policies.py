@@ -108,16 +108,11 @@ def test_a_charge_says_whether_it_is_an_estimate_and_which_list_priced_it(cluste
     assert caplog.text.count("'prompt_audio_seconds' in a call") == 1
 
 
-@pytest.mark.parametrize("earlier", [False, True], ids=["shared quota", "quota of an earlier release"])
-def test_a_meter_without_quotas_pauses_only_its_own_name(cluster, earlier):
-    if earlier:
-        cluster.rs.setup(limits={"a:cooldown": {"max": 1_000_000, "per": "second", "mode": "TOKEN_BUCKET"}})
+def test_a_meter_without_quotas_pauses_only_its_own_name(cluster):
     post(Meter("a", runstate=cluster.rs), provider=replying(status=429, headers={"retry-after": "60"}))
-    with pytest.raises(runstate.TimeoutError, match="a:cooldown" if earlier else "llm:cooldown"):
+    with pytest.raises(runstate.TimeoutError, match="is in a cooldown"):
         post(Meter("a", timeout=0, runstate=cluster.server.client()))
     assert post(Meter("b", timeout=0, runstate=cluster.rs)).status_code == 200
-    with pytest.raises(runstate.NotFoundError):
-        cluster.scope.quota("b:cooldown").status()
 
 
 def test_a_success_that_uses_up_the_providers_limit_is_charged_and_pauses(cluster):

@@ -156,7 +156,8 @@ def test_job_without_a_context_starts_its_own_trace(exporter):
             worker.cancel()
             await asyncio.wait([worker])
 
-        asyncio.run(serve_one())
+        with trace.get_tracer("program").start_as_current_span("main"):
+            asyncio.run(serve_one())
     assert [span.parent for span in attempts(exporter)] == [None]
 
 

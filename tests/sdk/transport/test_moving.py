@@ -11,7 +11,7 @@ from runstate import RateLimitError, UnavailableError
 from runstate._operations.acquire import AcquireRequest, _request_grant
 from runstate._runtime import clock
 from runstate._transport.http import HttpClient, NoResponse, Response
-from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, Reply, Transport
+from runstate._transport.retrying import FEATURE_LEVEL, FIRST_ATTEMPT_SECONDS, Reply, Transport
 from runstate.config import Options, resolve
 from tests.simulation.harness.virtual_loop import VirtualLoop
 
@@ -62,6 +62,7 @@ class Nodes:
 
         async def main():
             transport = Transport(resolve(Options(api_key="k", space_id="s", endpoints=[LEADER, FOLLOWER], **options)))
+            transport._http.feature_level = FEATURE_LEVEL  # the scripted nodes replace the code that reads it
             await transport.request("GET", "/v1/whoami")
             self.attempts.clear()
             self.script |= script

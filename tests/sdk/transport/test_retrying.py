@@ -22,7 +22,7 @@ from tests.sdk.support.settings import options
 @pytest.mark.usefixtures("short_backoff")
 def test_retries_share_an_idempotency_key_and_calls_do_not(shared_space: Space) -> None:
     with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
-        proxy.cut_replies(lambda request: True, times=2)
+        proxy.cut_replies(lambda request: request.startswith(b"POST"), times=2)
         client.scopes.create()
         client.scopes.create()
         keys = [

@@ -71,6 +71,7 @@ def test_a_full_backlog_is_retried_after_a_long_wait(advance_loop: Callable[[flo
 
     async def work(space: Space) -> int:
         transport = space.session.transport
+        await transport.request("GET", "/v1/whoami")  # or the clock would jump during the level check
         await transport._writes.acquire("tasks")
         asyncio.get_running_loop().call_later(24, transport._writes.release)
         asyncio.get_running_loop().call_soon(advance_loop, 24)

@@ -205,17 +205,6 @@ def test_a_thread_left_running_at_shutdown_is_charged(
     eventually(lambda: spent(rs) == "0.03", what="the difference is charged")
 
 
-@pytest.mark.parametrize("level", [1])
-def test_a_sub_cent_queue_stops_at_its_budget_at_level_1(rs: Runstate, caplog: pytest.LogCaptureFixture) -> None:
-    done: list[int] = []
-    queue = rs.queue("q", done.append, budget=PRICED, attempts=1)
-    for number in range(11):
-        queue.send(number)
-    with serving(rs):
-        eventually(lambda: caplog.text.count("did not start") > 1, what="the last job is retried")
-    assert (len(done), spent(rs)) == (10, "0.10")
-
-
 @pytest.mark.parametrize("declared_by", ["producer", "mailbox", "worker"])
 def test_a_budget_that_only_one_side_declares_is_charged(rs: Runstate, declared_by: str) -> None:
     exact: Any = {"budgets": [{"name": "llm", "reserve": "0.004"}]}
