@@ -7,6 +7,7 @@ import { context, receive, RetryLater, step } from 'runstate-cluster-sdk';
 import { FORMAT } from '../../dist/operations/durable/history/rules.js';
 import { decode } from '../../dist/operations/durable/history/store.js';
 import { upcast } from '../../dist/operations/durable/history/upcast.js';
+import { routines } from '../../dist/operations/durable/state/routines.js';
 import { cases } from '../support/fixtures.js';
 import { json } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
@@ -49,6 +50,11 @@ function inFormat1(body) {
   return 'awaits' in body ? {} : { ...body, job: undefined };
 }
 
+/** A worker of format 2 recorded endings, but not their order. */
+function inFormat2(body) {
+  return 'awaits' in body ? { child: body.child, task: body.task } : body;
+}
+
 /** The worker of a plain queue named a job by its ID. Here, every miss is one of `slow`. */
 function inFormat3(body, { ids }) {
   if ('key' in body) return { ...body, firstFormat: 3 };
@@ -69,12 +75,17 @@ describe('a race that was never recorded', { concurrency: true }, () => {
     },
     'two calls of a queue': (queue) => Promise.race([queue('slow'), queue('fast')]),
   };
-  for (const [between, race] of Object.entries(RACES)) {
-    test(`between ${between} is won by the job that ended first, with one warning`, async (scene) => {
-      const agents = await beginInOldFormat(scene, inFormat1);
+  for (const [between, toOld, warnings] of [
+    ['two handles', inFormat1, 1],
+    ['two calls of a queue', inFormat1, 1],
+    ['two handles', inFormat2, 0],
+  ]) {
+    const expected = warnings ? 'the job that ended first, with a warning' : 'the job that has a note';
+    test(`between ${between} is won by ${expected}`, async (scene) => {
+      const agents = await beginInOldFormat(scene, toOld);
       const winners = [];
       const lead = async () => {
-        const winner = await race(agents.queue);
+        const winner = await RACES[between](agents.queue);
         winners.push(winner);
         await scene.act(winner);
         await receive('ok');
@@ -85,13 +96,14 @@ describe('a race that was never recorded', { concurrency: true }, () => {
       agents.released.add('slow');
       await ended(agents);
       await eventually(() => winners.length > 1); // the end of the loser wakes the job
+      assert.deepEqual(new Set(winners), new Set(['fast']));
       await scene.job.send('ok', true);
       await eventually(async () => (await scene.job.steps()).at(-1).name === 'again');
       await paused(scene);
       await scene.job.send('again', true);
       await result(scene);
       assert.deepEqual([new Set(winners), scene.effects], [new Set(['fast']), ['fast']]);
-      assert.equal(scene.warned('did not record which of the jobs that it waited for ended first'), 1);
+      assert.equal(scene.warned('did not record which of the jobs that it waited for ended first'), warnings);
     });
   }
 
@@ -100,6 +112,39 @@ describe('a race that was never recorded', { concurrency: true }, () => {
     const lead = async () => [await scene.act([await queue('a'), await queue('b')]), await receive('ok')];
     assert.deepEqual(await scene.restart(lead, { approve: true, ...STUCK }), ['did a,b', true]);
     assert.deepEqual([scene.effects, scene.server.warnings], [[['a', 'b'], '|'], []]);
+  });
+});
+
+describe('an old ending', { concurrency: true }, () => {
+  test('answers the wait before a step, although a later worker has written it after that', async (scene) => {
+    let ending;
+    const { queue } = await beginInOldFormat(scene, (body) => {
+      if ('awaits' in body) ending = { ...inFormat2(body), ordered: true };
+      return body.isLaterNote ? ending : inFormat1(body);
+    });
+    const lead = async () => {
+      const shown = await scene.act(await queue('fast'));
+      if (!scene.again) routines.getStore().execution.store.appendNote(0, { isLaterNote: true });
+      return [shown, await receive('ok')];
+    };
+    assert.deepEqual(await scene.restart(lead, { approve: true, attempts: 1, ...STUCK }), ['did fast', true]);
+    assert.deepEqual(scene.effects, ['fast', '|']);
+  });
+
+  test('that is a handled failure outlasts the retry of its job, and answers no later wait', async (scene) => {
+    const { queue, failing, ids } = await beginInOldFormat(scene, inFormat2);
+    const lead = async () => {
+      const job = await queue.send('buggy');
+      const first = await job.result().catch(() => scene.act('escalate'));
+      return [first, await receive('ok'), await job.result()];
+    };
+    failing.add('buggy');
+    await scene.start(lead, { attempts: 1, ...STUCK });
+    await scene.pause();
+    failing.clear();
+    await queue.job(ids.buggy).retry();
+    await scene.job.send('ok', true);
+    assert.deepEqual([await scene.finish(), scene.effects], [['did escalate', true, 'buggy'], ['escalate']]);
   });
 });
 
