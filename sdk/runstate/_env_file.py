@@ -37,19 +37,19 @@ def read(path: Path | None = None, also: tuple[str, ...] = ()) -> dict[str, str]
         raise ConfigError(
             f"failed to read {path}: {error.strerror}. Fix the file, or export the variables that `runstate up` prints."
         ) from None
-    return {name: value for name, value in parse(text).items() if value and name in _VARIABLES + also}
-
-
-def parse(text: str) -> dict[str, str]:
-    """Return all variables in the text of an env file. The `runstate` command also uses this."""
-    return {line[1]: _unquote(line[2]) for line in map(_ASSIGNMENT.match, text.splitlines()) if line}
+    values = {}
+    for line in filter(None, map(_ASSIGNMENT.match, text.splitlines())):
+        name, value = line.groups()
+        if name in _VARIABLES + also:
+            try:
+                values[name] = _unquote(value)
+            except ValueError:
+                raise ConfigError(f"failed to read {path}: {name} has an unclosed quote. Close it.") from None
+    return {name: value for name, value in values.items() if value}
 
 
 def _unquote(value: str) -> str:
-    """Remove a value's quotes and a comment after it."""
-    if not value.startswith(("'", '"')):
-        return re.split(r"(?:^|\s)#", value)[0].strip()
-    try:
+    """Remove a value's quotes and a comment after it. Raises ValueError."""
+    if value.startswith(("'", '"')):
         return " ".join(shlex.split(value, comments=True)).strip()
-    except ValueError:  # an unclosed quote
-        return value.strip().strip("\"'")
+    return re.split(r"(?:^|\s)#", value)[0].strip()

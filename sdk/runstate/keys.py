@@ -30,7 +30,7 @@ from runstate.errors import ConfigError
 
 NAME_CHARACTERS = 256
 KEY_CHARACTERS = 255  # limit on the string that a `key=` function returns
-# Metadata for a field that a later release has added to one of the SDK's dataclasses. Earlier values keep their keys.
+# Metadata for a field of the SDK's dataclasses that is part of a key only if it is set. Stored keys depend on this.
 OMIT_NONE = "runstate_omit_none"
 
 _REMEDY = "pass key= to identify the call"

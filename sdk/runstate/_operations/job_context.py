@@ -81,7 +81,7 @@ class OnceKey(Protocol):
 
     lease: Lease
 
-    async def release(self, reason: str) -> None: ...
+    async def release(self) -> None: ...
 
 
 class Resource(Protocol):

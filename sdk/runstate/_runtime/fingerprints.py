@@ -1,7 +1,7 @@
 """Distinguish different calls that have the same `once` key.
 
-A key contains only a bare name and the arguments as JSON. Its format cannot change, because stored results and released
-clients share it. The fingerprint contains everything else that identifies the call. The cluster stores the first
+A key contains only a bare name and the arguments as JSON. Its format cannot change, because stored results and
+runstate-sdk share it. The fingerprint contains everything else that identifies the call. The cluster stores the first
 fingerprint with the key as opaque text, and returns it to a caller that sends a different one. That caller decides here
 whether it is the same work, and otherwise uses its own key.
 """

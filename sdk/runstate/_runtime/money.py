@@ -52,9 +52,3 @@ def required_reserve(requirement: Mapping[str, Any], scale: int) -> int:
     if "reserve" in requirement:
         return parse(requirement["reserve"], "reserve")
     return int(requirement["reserveMinor"]) * minor_unit(scale)
-
-
-def with_exact(response: Mapping[str, Any], scale: int) -> dict[str, Any]:
-    """Return a response with an exact field for every `*Minor` field; feature level 1 sends only the latter."""
-    minor = {name: value for name, value in response.items() if name.endswith("Minor") and value is not None}
-    return {**{name.removesuffix("Minor"): from_minor(value, scale) for name, value in minor.items()}, **response}

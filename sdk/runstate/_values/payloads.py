@@ -4,8 +4,8 @@ The cluster then holds a reference, `{"$runstate.payload": {"sha256": "<64 hex d
 no URL, so a producer cannot make a worker read from anywhere but the worker's own store. User data of the same shape is
 wrapped as `{"$runstate.payload": {"inline": <data>}}`.
 
-Released workers do not unwrap a message, so its reference has another marker, `$runstate.message`. User data of that
-shape goes to the store too, and all other small messages are sent as they are.
+Workers of runstate-sdk do not unwrap a message, so its reference has another marker, `$runstate.message`. User data of
+that shape goes to the store too, and all other small messages are sent as they are.
 
 Work that would be lost with the value passes its call's `signal`. A failure of the store is then reported and retried
 until the signal is set, which raises LeaseLostError or StoppedError. That includes a denied request: the store has

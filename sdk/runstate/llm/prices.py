@@ -102,9 +102,6 @@ class Prices:
             if provider not in known:
                 raise ConfigError(f"provider: genai-prices has no {provider!r}; use one of {', '.join(known)}")
 
-    def has_price(self, demand: Demand) -> bool:
-        return self._of_model(demand, demand.model) is not None
-
     def worst(self, demand: Demand, input_tokens: int, output_tokens: int) -> Price:
         """Return the most that these tokens can cost. Raises ConfigError if the model has no price."""
         price = self._find(demand, None)

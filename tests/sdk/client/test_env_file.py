@@ -75,6 +75,7 @@ def test_a_configured_client_does_not_read_the_file(file):
     [
         (b"", "no API key is configured: .* run `runstate up` in this directory"),
         (FILE.encode("utf-16"), "^failed to read .runstate/env: it is not UTF-8 text. Save it as UTF-8.$"),
+        (FILE.replace("=spc_1", "='spc_1").encode(), ".runstate/env: RUNSTATE_SPACE_ID has an unclosed quote"),
         (FILE.replace("spc_1", "").encode(), "has no valid RUNSTATE_SPACE_ID; restart `runstate up`"),
         (FILE.replace("http://", "").encode(), "RUNSTATE_ENDPOINTS in .runstate/env: .* not a valid node URL"),
         (FILE.encode() + b"RUNSTATE_CA_FILE=.runstate/env", "it is not PEM text in UTF-8"),

@@ -13,7 +13,7 @@ from runstate._runtime import clock
 from runstate._session.lease import Lease
 from runstate._session.lease_renewer import LeaseRenewer
 from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
-from runstate._transport.retrying import Transport
+from runstate._transport.retrying import FEATURE_LEVEL, Transport
 from runstate.config import Options, resolve
 from tests.simulation.harness.virtual_loop import VirtualLoop
 from tests.tiers import seeds
@@ -48,7 +48,9 @@ class World:
         self._tasks = set()
 
     def client(self):
-        return LeaseRenewer(Transport(resolve(Options(api_key="k", space_id="s", endpoints=["http://node:1"]))))
+        transport = Transport(resolve(Options(api_key="k", space_id="s", endpoints=["http://node:1"])))
+        transport._http.feature_level = FEATURE_LEVEL  # as after the request that has acquired a lease
+        return LeaseRenewer(transport)
 
     def hold(self, client, seconds=None, grace=0):
         token = str(len(self.leases))

@@ -91,7 +91,8 @@ def test_lost_response_is_retried_through_another_node(shared_cluster: Cluster) 
     ):
         one.cut_replies(lambda request: b"/scopes" in request, times=1)
         client.scopes.create(name="once")
-        assert (one.cuts, len(one.requests), len(other.requests)) == (1, 1, 1)
+        writes = [sum(request.startswith(b"POST") for request in proxy.requests) for proxy in (one, other)]
+        assert (one.cuts, writes) == (1, [1, 1])
         assert scopes(space, first) == ["once"]
 
 
@@ -99,7 +100,7 @@ def test_lost_response_is_retried_through_another_node(shared_cluster: Cluster) 
 def test_exhausted_retries_report_an_unknown_outcome_only_for_writes(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("unknown")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url], retries=1)) as client:
-        proxy.cut_replies(lambda request: True, times=2)
+        proxy.cut_replies(lambda request: request.startswith(b"POST"), times=2)
         with pytest.raises(UnavailableError, match="the request may have been applied") as caught:
             client.scopes.create(name="seen")
         assert caught.value.outcome_unknown

@@ -63,11 +63,13 @@ def test_calls_survive_a_rolling_restart(crashable_cluster: Cluster) -> None:
 def test_lost_quorum_is_reported_as_an_unknown_outcome(crashable_cluster: Cluster) -> None:
     space = crashable_cluster.space()
     leader = crashable_cluster.leader()
-    for node in crashable_cluster.nodes:
-        if node is not leader:
-            node.program.kill()
-    with Runstate(**options(space, [leader.url], timeout=3)) as client, pytest.raises(UnavailableError) as caught:
-        client.scopes.create()
+    with Runstate(**options(space, [leader.url], timeout=3)) as client:
+        client.scopes.create()  # the level check would fail without a quorum, before any write
+        for node in crashable_cluster.nodes:
+            if node is not leader:
+                node.program.kill()
+        with pytest.raises(UnavailableError) as caught:
+            client.scopes.create()
     assert caught.value.outcome_unknown
 
 
@@ -146,7 +148,7 @@ def test_unencodable_values_are_rejected_before_sending() -> None:
     ("headers", "seconds"),
     [
         ({"Retry-After": "1", "Retry-After-Ms": "50"}, 0.05),
-        ({"Retry-After": "0.5"}, 0.5),  # from an older node
+        ({"Retry-After": "0.5"}, 0.5),
         ({"Retry-After": "2", "Retry-After-Ms": "nan"}, 2),
         ({"Retry-After": "Wed, 21 Oct 2015 07:28:30 GMT"}, None),
     ],

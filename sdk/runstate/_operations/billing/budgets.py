@@ -166,7 +166,7 @@ class Charge:
         except ConflictError as error:
             logger.debug("the hold was settled by a request whose response was lost: %s", error)
         except NotFoundError:
-            if not ((in_doubt or may_be_deleted(first_sent_at)) and await self._was_settled(total)):
+            if not ((in_doubt or may_be_deleted(first_sent_at)) and self._was_settled(total)):
                 await self.settle(total - charged_at_expiry)
             elif await self._follow_name():
                 await self.settle_expired(reservation_id, total, charged_at_expiry, in_doubt, first_sent_at)
@@ -174,7 +174,7 @@ class Charge:
     def _chargeable(self, total: int) -> int:
         return min(total, MINOR_MAX * money.minor_unit(self.budget["scale"]))
 
-    async def _was_settled(self, amount: int) -> bool:
+    def _was_settled(self, amount: int) -> bool:
         """Return whether an attempt in doubt must have settled a reservation that is gone. Warn if that is unknown."""
         if clock.now() - self._reserved_at < KEPT_SECONDS:
             return True
@@ -217,7 +217,7 @@ class Charge:
             else:
                 return True
         in_doubt = not unsettled and (in_doubt or may_be_deleted(payment.first_sent_at))
-        if not (payment.held and in_doubt and await self._was_settled(payment.amount)):
+        if not (payment.held and in_doubt and self._was_settled(payment.amount)):
             return False
         return not await self._follow_name() or await self._pay_held(payment, in_doubt)
 

@@ -8,7 +8,10 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import BudgetExceededError, OnceFailedError, Runstate
+from runstate._operations import once
+from runstate._runtime.loop import run_sync
 from runstate._session.lease_renewer import LeaseRenewer
+from runstate.keys import work_key
 
 pytestmark = pytest.mark.slow
 
@@ -51,6 +54,23 @@ def test_budget_rejections_between_failures_use_no_attempt(rs: Runstate) -> None
     with pytest.raises(OnceFailedError, match="no such company") as caught:
         research()
     assert (attempts, caught.value.attempts) == ([1, 2, 3], 3)
+
+
+def test_a_stored_count_of_unstarted_attempts_is_subtracted(rs: Runstate) -> None:
+    attempts = []
+
+    @rs.once(attempts=2, name="research")
+    def research() -> None:
+        attempts.append(attempt(rs))
+        raise LookupError("no such company")
+
+    target = {"scopeId": rs.run_id(), "key": work_key("research", (), {})}
+    held = run_sync(once.acquire(rs._space, target, "once", 600))
+    run_sync(held.finish("fail", error="refused [attempts that never started: 1]", maxAttempts=once.ATTEMPTS_MAX))
+    for expected in (LookupError, OnceFailedError, OnceFailedError):
+        with pytest.raises(expected, match="no such company") as caught:
+            research()
+    assert (attempts, caught.value.attempts) == ([1, 2], 2)
     assert "never started" not in str(caught.value)
 
 
