@@ -13,6 +13,7 @@ import pytest
 import runstate
 import runstate.testing
 from runstate import AsyncRunstate, AuthError, ConfigError, Runstate, UnavailableError, resolve_config
+from runstate._transport.retrying import FEATURE_LEVEL
 from runstate.config import Options
 from runstate.mcp.settings import Settings
 from tests.cluster.support.certificates import Authority
@@ -59,9 +60,12 @@ def choose(monkeypatch):
     return choose
 
 
-def failure(**options) -> UnavailableError:
-    with Runstate(**options) as client, pytest.raises(UnavailableError) as caught:
-        client.scopes.create()
+def failure(*, known_level: int = 0, **options) -> UnavailableError:
+    """Return the error of a write. Unless the client knows the cluster's level, its first request is a read."""
+    with Runstate(**options) as client:
+        client._space.session.transport._http.feature_level = known_level
+        with pytest.raises(UnavailableError) as caught:
+            client.scopes.create()
     return caught.value
 
 
@@ -178,7 +182,7 @@ def test_an_error_page_of_the_proxy_causes_a_failover(options, scheme, proxy, de
 def test_the_outcome_is_unknown_only_if_the_proxy_had_the_request(options, scheme, proxy, status):
     proxy.statuses[urlsplit(options["endpoints"]).port] = status
     limits = {403: {"timeout": "1h"}, 502: {"retries": 0}, SILENT: {"retries": 0, "request_timeout_ms": 500}}[status]
-    error = failure(**options, **limits)
+    error = failure(known_level=FEATURE_LEVEL, **options, **limits)
     assert f"the proxy http://127.0.0.1:{proxy.server_port}" in error.message
     if status != SILENT:  # a stalled machine can pass both timeouts at once, and then the outcome counts as unknown
         assert error.outcome_unknown == (scheme == "http")
@@ -197,7 +201,8 @@ def test_a_wrong_password_fails_at_once_and_is_not_shown(options, proxy, caplog)
 
 def test_a_rejection_does_not_hide_an_earlier_unknown_outcome(memory_server, secure, proxy):
     proxy.statuses = {urlsplit(memory_server.url).port: 502, urlsplit(secure["endpoints"]).port: 407}
-    error = failure(endpoints=[memory_server.url, secure["endpoints"]], proxy=proxy.url, retries=1)
+    endpoints = [memory_server.url, secure["endpoints"]]
+    error = failure(known_level=FEATURE_LEVEL, endpoints=endpoints, proxy=proxy.url, retries=1)
     assert (error.outcome_unknown, "HTTP 407" in error.message) == (True, True)
 
 

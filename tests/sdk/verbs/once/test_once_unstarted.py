@@ -64,7 +64,7 @@ def test_a_stored_count_of_unstarted_attempts_is_subtracted(rs: Runstate) -> Non
         attempts.append(attempt(rs))
         raise LookupError("no such company")
 
-    target = {"scopeId": rs.run_id(), "key": work_key("research", (), {})}
+    target = {"scopeId": rs.run_id(), "key": work_key("research", ())}
     held = run_sync(once.acquire(rs._space, target, "once", 600))
     run_sync(held.finish("fail", error="refused [attempts that never started: 1]", maxAttempts=once.ATTEMPTS_MAX))
     for expected in (LookupError, OnceFailedError, OnceFailedError):
