@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from datetime import datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from runstate._operations.lookup import Key
 from runstate._runtime.loop import run_async, run_sync
@@ -33,9 +33,6 @@ from runstate.verbs.runs import Run, Use
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs
 from runstate.verbs.watching import WatchVerbs
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 if TYPE_CHECKING:
 
@@ -258,10 +255,10 @@ class Runstate(
     # ------------------------------------------------------------------ once
 
     @overload
-    def once(self, fn: Callable[P, R], **options: Unpack[_OnceOptions]) -> OnceFunction[P, R]: ...
+    def once[**P, R](self, fn: Callable[P, R], **options: Unpack[_OnceOptions]) -> OnceFunction[P, R]: ...
 
     @overload
-    def once(
+    def once[**P, R](
         self, fn: None = None, **options: Unpack[_OnceOptions]
     ) -> Callable[[Callable[P, R]], OnceFunction[P, R]]: ...
 

@@ -36,7 +36,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import Mapping
 from functools import cached_property
-from typing import Any, ClassVar, TypeVar, overload
+from typing import Any, ClassVar, overload
 
 __all__ = [
     "AuthError",
@@ -160,10 +160,7 @@ class RunstateError(Exception):
         return _restored, (type(self), self.args, self.__dict__)
 
 
-E = TypeVar("E", bound=RunstateError)
-
-
-def _restored(kind: type[E], args: tuple[Any, ...], values: dict[str, Any]) -> E:
+def _restored[E: RunstateError](kind: type[E], args: tuple[Any, ...], values: dict[str, Any]) -> E:
     """Unpickle an error without calling its constructor, whose signature varies between subclasses."""
     error = kind.__new__(kind, *args)
     error.__dict__.update(values)

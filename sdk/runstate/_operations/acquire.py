@@ -17,7 +17,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Self
 
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import end_in_time, send_with_retries
@@ -58,8 +58,6 @@ ORPHAN_CHECK_SECONDS = (
 REJECTIONS = ("INSUFFICIENT_BUDGET", "NOT_FOUND", "VALIDATION_FAILED")  # codes after which a request holds nothing
 
 Identity = tuple[str, int]
-A = TypeVar("A", bound="AsyncLease")
-B = TypeVar("B", bound="BlockingLease")
 
 logger = logging.getLogger("runstate")
 
@@ -464,7 +462,7 @@ class AsyncLease(LeaseView):
         """Stop renewing the lease and let it expire, without releasing it."""
         await run_async(_abandon(self._acquisition))
 
-    async def __aenter__(self: A) -> A:
+    async def __aenter__(self) -> Self:
         self._guard = LeaseGuard(self._lease)
         self._hold.__enter__()
         return self
@@ -499,7 +497,7 @@ class BlockingLease(LeaseView):
         """Stop renewing the lease and let it expire, without releasing it."""
         run_sync(_abandon(self._acquisition))
 
-    def __enter__(self: B) -> B:
+    def __enter__(self) -> Self:
         self._hold.__enter__()
         return self
 

@@ -13,13 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._runtime import clock
 from runstate.errors import LeaseLostError, StoppedError
 from runstate.signals import Signal
-
-T = TypeVar("T")
 
 _NOT_STARTED = "_runstate_not_started"
 _WRAPPER = "_runstate_wrapper"
@@ -98,7 +96,7 @@ class CallTracker:
 
 
 @contextmanager
-def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+def setting[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Set a context variable for a block."""
     token = variable.set(value)
     try:

@@ -10,7 +10,7 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
-from typing import Any, Generic, TypedDict, TypeVar, cast
+from typing import Any, TypedDict, cast
 
 from runstate._operations.job_context import until_attempt_ends
 from runstate._runtime.loop import run_async, run_sync
@@ -19,9 +19,6 @@ from runstate._runtime.shutdown import Event, forward_event
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate.signals import Flag
-
-E = TypeVar("E")
-T = TypeVar("T")
 
 WAIT_SECONDS = 25  # default duration of a long poll
 WAIT_SECONDS_MAX = 30
@@ -102,7 +99,7 @@ def with_gap_warning(page: Page, subject: str) -> Page:
     return {**page, "warning": warning}
 
 
-async def _run_until_set(event: Event | None, call: Coroutine[Any, Any, T]) -> T | None:
+async def _run_until_set[T](event: Event | None, call: Coroutine[Any, Any, T]) -> T | None:
     """Return the result of `call`, or cancel it and return None as soon as the event is set."""
     stop = Flag()
     task = asyncio.ensure_future(call)
@@ -116,7 +113,7 @@ async def _run_until_set(event: Event | None, call: Coroutine[Any, Any, T]) -> T
             stopping.cancel()
 
 
-class _Reader(Generic[E]):
+class _Reader[E]:
     """The cursor and buffer of a stream. With concurrent readers, each event goes to one of them."""
 
     def __init__(self, fetch: FetchPage, convert: Callable[[WatchedEvent], E], cursor: object) -> None:
@@ -161,7 +158,7 @@ def _with_cursors(page: Page) -> Iterator[WatchedEvent]:
         yield cast(WatchedEvent, {**event, "cursor": cursor})
 
 
-class AsyncEvents(_Reader[E], AsyncIterator[E]):
+class AsyncEvents[E](_Reader[E], AsyncIterator[E]):
     """An async iterator over events.
 
     Without a cursor, it starts at the time of the first read. It waits for new events until it is closed or stopped.
@@ -183,7 +180,7 @@ class AsyncEvents(_Reader[E], AsyncIterator[E]):
         self._end()
 
 
-class BlockingEvents(_Reader[E], Iterator[E]):
+class BlockingEvents[E](_Reader[E], Iterator[E]):
     """A blocking iterator over events.
 
     Without a cursor, it starts at the time of its creation. It waits for new events until it is closed or stopped.

@@ -13,12 +13,10 @@ import threading
 import weakref
 from contextlib import suppress
 from types import FrameType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from runstate._session.lease import Lease
 from runstate.signals import call_in
-
-T = TypeVar("T")
 
 
 class LeaseGuard:
@@ -66,7 +64,7 @@ def _uncancel(task: asyncio.Task[Any] | None) -> int:
     return 0 if task is None else task.uncancel()
 
 
-class ContextStack(Generic[T]):
+class ContextStack[T]:
     """The open `with` blocks of a reentrant context manager that tasks and threads share.
 
     A block is identified by its stack frame, because one task or thread can enter it and another exit it. For example,

@@ -9,14 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 from uuid import UUID
 
 from runstate._session.session import Space
 from runstate._transport.encoding import quote_segment
 from runstate.errors import ConfigError, NotFoundError
-
-T = TypeVar("T")
 
 Resource = Mapping[str, Any]  # the server's JSON, with the ID, name and settings
 
@@ -87,7 +85,7 @@ def forget(space: Space, resource: Resource) -> None:
     space.session.cache.discard(lambda value: isinstance(value, Mapping) and value.get("id") == resource["id"])
 
 
-async def with_current(
+async def with_current[T](
     space: Space, resolve: Callable[[], Awaitable[Resource]], use: Callable[[Resource], Awaitable[T]]
 ) -> T:
     """Call `use` with the cached resource that `resolve` returns, and again with its successor if it was deleted.
@@ -105,7 +103,7 @@ async def with_current(
                 raise
 
 
-async def with_named(space: Space, kind: str, name: str, use: Callable[[Resource], Awaitable[T]]) -> T:
+async def with_named[T](space: Space, kind: str, name: str, use: Callable[[Resource], Awaitable[T]]) -> T:
     """Call `use` with the resource that has this name now. See `with_current`."""
     return await with_current(space, lambda: get_by_name(space, kind, name), use)
 
@@ -134,7 +132,7 @@ class ResourceRef:
         id_ = self.id if self.name is None or self.id else (await get_by_name(space, self.kind, self.name))["id"]
         return f"/{self.kind}/{quote_segment(str(id_))}"
 
-    async def use(self, space: Space, call: Callable[[ResourceRef], Awaitable[T]]) -> T:
+    async def use[T](self, space: Space, call: Callable[[ResourceRef], Awaitable[T]]) -> T:
         """Call `call` with a reference that has an ID. A reference by name follows the name to a new resource."""
         if self.name is None or self.id:
             return await call(self)

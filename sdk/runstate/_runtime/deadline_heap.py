@@ -5,14 +5,11 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Hashable, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
 
 STALE_ENTRIES_SLACK = 64  # stale entries tolerated before compaction
 
 
-class DeadlineHeap(Generic[T]):
+class DeadlineHeap[T: Hashable]:
     """A min-heap with one deadline per item.
 
     Removed and rescheduled items leave stale entries. Compaction keeps memory proportional to the number of live items.

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class SingleFlightCache:
@@ -19,7 +17,7 @@ class SingleFlightCache:
         self._values: dict[Hashable, Any] = {}
         self._in_flight: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def get(self, key: Hashable, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def get[T](self, key: Hashable, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the value for `key`, calling `fetch` if it is neither cached nor in flight."""
         value: T
         if key in self._values:

@@ -19,15 +19,13 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._native import greenlet_starter, start_thread, uses_gevent
 from runstate._runtime import clock, frame_leases
 from runstate._runtime.shutdown import raised_by_signal
 from runstate._runtime.threads import GreenletCallerLoop, wait_until_done
 from runstate.signals import Flag, call_in
-
-T = TypeVar("T")
 
 
 def in_a_loop() -> bool:
@@ -39,7 +37,7 @@ def in_a_loop() -> bool:
     return True
 
 
-def run_coroutine(call: Coroutine[Any, Any, T]) -> T:
+def run_coroutine[T](call: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion and return its result. Ctrl-C cancels it, and is raised once it has ended."""
     if uses_gevent():
         return _run_elsewhere(call, partial(GreenletCallerLoop, greenlet_starter()))
@@ -49,7 +47,7 @@ def run_coroutine(call: Coroutine[Any, Any, T]) -> T:
     return _run(loop, loop.create_task(call))
 
 
-def _run_elsewhere(call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> T:
+def _run_elsewhere[T](call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> T:
     """Run a coroutine in a new thread, and wait for it. If the wait is interrupted, cancel it and wait again."""
     outcome: Future[T] = Future()
     context, interrupted, caller = copy_context(), Flag(), frame_leases.current_caller(blocking=True)
@@ -74,7 +72,7 @@ def _run_elsewhere(call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.
     return outcome.result()
 
 
-def _run(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
+def _run[T](loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
     if isinstance(loop, asyncio.BaseEventLoop):  # others, such as uvloop's, do not read the `time` module
         loop.time = clock.monotonic  # type: ignore[method-assign]
     try:
@@ -157,5 +155,5 @@ def resolve_awaitable(value: Any, loop: asyncio.AbstractEventLoop | None = None)
     return outcome.result()
 
 
-async def _as_coroutine(value: Awaitable[T]) -> T:
+async def _as_coroutine[T](value: Awaitable[T]) -> T:
     return await value

@@ -18,12 +18,10 @@ from _queue import Empty, SimpleQueue  # gevent replaces `queue.SimpleQueue`
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._native import Lock, greenlet_starter, new_latch, start_thread, uses_gevent
 from runstate.signals import call_in
-
-T = TypeVar("T")
 
 IDLE_SECONDS = 10.0  # after which a reused thread ends
 
@@ -86,7 +84,7 @@ class ReusedThreads:
             return inbox.get()  # `start` or `close` has just taken this thread
 
 
-async def run_in_thread(call: Callable[[], T], threads: ReusedThreads | None = None) -> T:
+async def run_in_thread[T](call: Callable[[], T], threads: ReusedThreads | None = None) -> T:
     """Run `call` in a new thread, or in one of `threads`, and return its result.
 
     If the caller is cancelled, the thread continues and its outcome is discarded.
@@ -135,7 +133,7 @@ def wait_until_done(future: Future[Any]) -> None:
         future.exception()
 
 
-def bind_to_caller(callback: T) -> T:
+def bind_to_caller[T](callback: T) -> T:
     """Make a callback run in this thread even if `run_coroutine` calls it from another, as it does under gevent.
 
     Without gevent, or if `callback` is not callable, return it unchanged.

@@ -16,7 +16,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._runtime import clock
 from runstate._runtime.deadline_heap import DeadlineHeap
@@ -35,8 +35,6 @@ from runstate.errors import (
     StoppedError,
     is_transient,
 )
-
-T = TypeVar("T")
 
 logger = logging.getLogger("runstate")
 
@@ -128,7 +126,7 @@ class LeaseRenewer:
         lease.end()
         self.untrack(lease)
 
-    async def finish(self, lease: Lease, send: Callable[[], Awaitable[T]], *, is_result: bool) -> T:
+    async def finish[T](self, lease: Lease, send: Callable[[], Awaitable[T]], *, is_result: bool) -> T:
         """Send the idempotent request that reports the outcome of a lease's work, and end the lease.
 
         Renewal continues in the meantime. A result is retried through an outage for as long as the lease is valid.

@@ -7,13 +7,10 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from runstate._runtime.loop import private_loop
 from runstate._transport.http import SHED_CODE
 from runstate.errors import RunstateError, is_transient
-
-T = TypeVar("T")
 
 BUSY_CODES = frozenset({"RATE_LIMITED", SHED_CODE, "CONCURRENCY_LIMITED", "BACKLOG_FULL"})
 BUSY_PAUSES = (0.25, 5.0)
@@ -22,7 +19,7 @@ WAIT_PAUSES = (0.25, 10.0)
 logger = logging.getLogger("runstate")
 
 
-async def retry(
+async def retry[T](
     send: Callable[[], Awaitable[T]],
     when: Callable[[RunstateError], bool],
     pauses: tuple[float, float],
@@ -52,7 +49,7 @@ async def retry(
         pause = min(2 * pause, longest)
 
 
-async def retry_transient(
+async def retry_transient[T](
     send: Callable[[], Awaitable[T]], until: float = math.inf, warn: Callable[[str], None] = logger.warning
 ) -> T:
     """Retry a request of a wait, because the awaited work continues on other machines during an outage."""
@@ -60,7 +57,7 @@ async def retry_transient(
     return await retry(send, is_transient, WAIT_PAUSES, until, lambda error: warn(f"{failure}: {error}"))
 
 
-async def retry_busy(send: Callable[[float], Awaitable[T]], seconds: float) -> T:
+async def retry_busy[T](send: Callable[[float], Awaitable[T]], seconds: float) -> T:
     """Retry for `seconds` while the cluster is busy. `send` takes the `busy_until` of its request."""
     time = asyncio.get_running_loop().time
     until, first = time() + seconds, True

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, S
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate import _native
 from runstate._runtime import loop, tracing
@@ -26,8 +26,6 @@ from runstate._transport.outage_clock import OutageClock
 from runstate._transport.retrying import Body, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import RunstateError, TimeoutError, UnavailableError
-
-T = TypeVar("T")
 
 CLOSE_SECONDS = 3.0  # how long closing a client waits for background releases
 PATIENCE_SECONDS_MAX = 720.0  # retries must end while the cluster remembers their idempotency keys
@@ -219,7 +217,7 @@ class Space:
         space.acknowledge(key)
         return reply
 
-    async def outlast_outage(self, send: Callable[[], Awaitable[T]]) -> T:
+    async def outlast_outage[T](self, send: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request through an outage for as long as the calling work has grace.
 
         This is for requests whose timeout `request` cannot extend: a renewal, or a fetch that another caller began.
@@ -232,7 +230,7 @@ class Space:
 
         return await retry(send, is_worth_repeating, OUTAGE_PAUSES)
 
-    async def cached(self, key: tuple[Hashable, ...], fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def cached[T](self, key: tuple[Hashable, ...], fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return a cached fact about this space. Concurrent callers share one fetch."""
         return await self.outlast_outage(partial(self.session.cache.get, (self.id, *key), fetch))
 

@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode
 
 from runstate import _proxy
@@ -48,8 +48,6 @@ from runstate.errors import (
     UnsupportedError,
 )
 from runstate.version import __version__
-
-T = TypeVar("T")
 
 logger = logging.getLogger("runstate")
 
@@ -423,7 +421,7 @@ class _RetryLoop:
             assert endpoint is not None
         return endpoint
 
-    async def _wait_for_cluster(self, wait: Awaitable[T]) -> T:
+    async def _wait_for_cluster[T](self, wait: Awaitable[T]) -> T:
         """Await something whose time counts towards an outage."""
         self._outages.begin_wait()
         try:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
-from typing import Any, Literal, TypedDict, TypeVar, cast, overload
+from typing import Any, Literal, TypedDict, cast, overload
 
 from runstate._operations.acquire import (
     AcquireRequest,
@@ -32,8 +32,6 @@ from runstate._runtime.threads import invoke, is_async
 from runstate._session.session import Space
 from runstate._transport.encoding import quote_segment
 from runstate.errors import ConflictError
-
-T = TypeVar("T")
 
 TIMEOUT_MS = DefaultTimeout(30_000)
 
@@ -149,7 +147,7 @@ class ClaimRef:
         return {"kind": "acquired", "lease": lease}
 
     @overload
-    async def run(
+    async def run[T](
         self,
         fn: Callable[[ClaimLease], Awaitable[T]],
         *,
@@ -159,7 +157,7 @@ class ClaimRef:
     ) -> T: ...
 
     @overload
-    async def run(
+    async def run[T](
         self,
         fn: Callable[[ClaimLease], T],
         *,
@@ -240,7 +238,7 @@ class BlockingClaimRef:
             return {"kind": "busy"}
         return {"kind": "acquired", "lease": lease}
 
-    def run(
+    def run[T](
         self,
         fn: Callable[[BlockingClaimLease], T],
         *,

@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Self
 
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Session, Space
@@ -30,9 +30,6 @@ from runstate.handles.quotas import BlockingQuotasAPI, QuotasAPI
 from runstate.handles.scopes import BlockingScopeHandle, BlockingScopesAPI, ScopeHandle, ScopesAPI
 from runstate.handles.work_limits import BlockingWorkLimitsAPI, WorkLimitsAPI
 from runstate.units import Duration
-
-C = TypeVar("C", bound="AsyncRunstate")
-B = TypeVar("B", bound="BlockingHandles")
 
 
 class AsyncRunstate:
@@ -111,7 +108,7 @@ class AsyncRunstate:
         """Return a handle for the run with this ID, without sending a request."""
         return ScopeHandle(self._space, scope_id)
 
-    def with_space(self: C, space_id: str) -> C:
+    def with_space(self, space_id: str) -> Self:
         """Return a client for another space that shares this client's identity and connections.
 
         Closing the returned client has no effect. Close the original client to close the connections.
@@ -119,7 +116,7 @@ class AsyncRunstate:
         return self._from_space(Space(self._space.session, space_id))
 
     @classmethod
-    def _from_space(cls: type[C], space: Space) -> C:
+    def _from_space(cls, space: Space) -> Self:
         """Return a client for the space that does not own its connections."""
         view = cls.__new__(cls)
         view._bind(space, owner=False)
@@ -136,7 +133,7 @@ class AsyncRunstate:
         if self._owner:
             await run_async(self._space.session.close())
 
-    async def __aenter__(self: C) -> C:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(
@@ -176,7 +173,7 @@ class BlockingHandles:
         """Return a handle for the run with this ID, without sending a request."""
         return BlockingScopeHandle(self._space, scope_id)
 
-    def with_space(self: B, space_id: str) -> B:
+    def with_space(self, space_id: str) -> Self:
         """Return a client for another space that shares this client's identity and connections.
 
         See `AsyncRunstate.with_space`.
@@ -204,7 +201,7 @@ class BlockingHandles:
         if self._owner:
             run_sync(self._space.session.close())
 
-    def __enter__(self: B) -> B:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(

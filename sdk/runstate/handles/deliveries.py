@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, TypedDict, TypeVar
+from typing import Any, Self, TypedDict
 
 from runstate._operations import deadlocks
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
@@ -25,9 +25,6 @@ from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import LeaseState
 from runstate.errors import LeaseLostError
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
-
-D = TypeVar("D", bound="Delivery")
-B = TypeVar("B", bound="BlockingDelivery")
 
 
 class Resources(TypedDict):
@@ -136,7 +133,7 @@ class Delivery(DeliveryView):
         """
         await run_async(self._received.space.leases.renew(self._lease, lease_seconds))
 
-    async def __aenter__(self: D) -> D:
+    async def __aenter__(self) -> Self:
         self._lease.raise_if_lost()
         self._received.start()
         self._block = LeaseGuard(self._lease)
@@ -177,7 +174,7 @@ class BlockingDelivery(DeliveryView):
         """Extend the lease, and that of any slots admitted with the task. See `Delivery.renew`."""
         run_sync(self._received.space.leases.renew(self._lease, lease_seconds))
 
-    def __enter__(self: B) -> B:
+    def __enter__(self) -> Self:
         self._lease.raise_if_lost()
         self._received.start()
         self._hold = deadlocks.holding(self._lease)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, cast, overload
 
 from runstate._operations import resource_settings
 from runstate._operations.acquire import Acquisition, AsyncLease, BlockingLease, release_in_background
@@ -26,8 +26,6 @@ from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._runtime.threads import invoke, is_async
 from runstate._session.session import Space
 from runstate.errors import ConflictError
-
-T = TypeVar("T")
 
 TIMEOUT_MS = DefaultTimeout(60_000)
 
@@ -191,10 +189,10 @@ class PoolRef:
         return {"kind": "acquired", "lease": lease}
 
     @overload
-    async def run(self, fn: Callable[[PoolLease], Awaitable[T]], **options: Unpack[_AcquireOptions]) -> T: ...
+    async def run[T](self, fn: Callable[[PoolLease], Awaitable[T]], **options: Unpack[_AcquireOptions]) -> T: ...
 
     @overload
-    async def run(self, fn: Callable[[PoolLease], T], **options: Unpack[_AcquireOptions]) -> T: ...
+    async def run[T](self, fn: Callable[[PoolLease], T], **options: Unpack[_AcquireOptions]) -> T: ...
 
     async def run(
         self,
@@ -298,7 +296,7 @@ class BlockingPoolRef:
             return {"kind": "capacity-unavailable"}
         return {"kind": "acquired", "lease": lease}
 
-    def run(
+    def run[T](
         self,
         fn: Callable[[BlockingPoolLease], T],
         *,

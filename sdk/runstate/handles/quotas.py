@@ -13,7 +13,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, Literal, TypedDict, TypeVar, cast
+from typing import Any, Literal, TypedDict, cast
 
 from runstate._operations import resource_settings
 from runstate._operations.capacity.quotas import Consumption, take_now, wait_and_take
@@ -22,8 +22,6 @@ from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
-
-T = TypeVar("T")
 
 TIMEOUT_MS = 30_000
 
@@ -108,7 +106,7 @@ class _Quota:
         self._quota = quota
         self.scope_id = scope_id
 
-    async def _use(self, key: Key, call: Callable[[ResourceRef], Awaitable[T]]) -> T:
+    async def _use[T](self, key: Key, call: Callable[[ResourceRef], Awaitable[T]]) -> T:
         """Call `call` with the quota that this handle refers to now."""
         return await self._quota.with_key(key).use(self._space, call)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from concurrent.futures import Future
 from contextvars import copy_context
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from runstate._native import start_thread
 from runstate._operations.durable.state.routines import outside_history
@@ -17,10 +17,8 @@ from runstate.llm.adapters.metering import Metering
 from runstate.llm.servers import check_url
 from runstate.signals import Flag, call_in
 
-T = TypeVar("T")
 
-
-class Endpoint(Generic[T]):
+class Endpoint[T]:
     """The result of `Meter.endpoint`, for one `with` or `async with` block.
 
     The server has a thread of its own, so the block may wait in any way, and large requests delay no lease renewal.

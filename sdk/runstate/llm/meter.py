@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 import runstate as sdk
 from runstate.client import Runstate
@@ -22,8 +22,6 @@ from runstate.llm.limits import Limits
 from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand
 from runstate.units import Amount, Duration, check_count, parse_duration
-
-T = TypeVar("T")
 
 TIMEOUT_SECONDS = 600.0
 
@@ -224,7 +222,7 @@ class Meter:
         """
         return Endpoint(self._metering, provider_url, transport)
 
-    def attach(self, client: T, *, record: bool = False) -> T:
+    def attach[T](self, client: T, *, record: bool = False) -> T:
         """Meter a boto3 client of Bedrock, and return it.
 
         This covers `converse` and `converse_stream`, and for Claude also `invoke_model` and its stream.

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _DATE = re.compile(r"(-20[0-9]{2}-[01][0-9]-[0-3][0-9]|[-@]20[0-9]{2}[01][0-9][0-3][0-9])\Z")
 
@@ -16,7 +13,7 @@ def undated(model: str) -> str:
     return _DATE.sub("", model)
 
 
-def find_entry(entries: Mapping[str, T], *models: str) -> T | None:
+def find_entry[T](entries: Mapping[str, T], *models: str) -> T | None:
     """Return the first exact entry for these names, or else the first for a name without its snapshot date."""
     for model in models:
         if model in entries:

@@ -9,7 +9,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from runstate._operations.consuming import deliveries
@@ -32,7 +32,6 @@ from runstate.handles.scopes import ScopeHandle, ScopesAPI
 from runstate.mcp import hooks, pages
 from runstate.mcp.settings import Settings, check_name
 
-T = TypeVar("T")
 Result = dict[str, Any]
 
 CALL_SECONDS = 45.0  # the longest wait plus slow requests; MCP clients commonly give up after 60 s
@@ -138,7 +137,7 @@ class Agent:
         self._collect_lost()
         return {held.key: held for held in self._held.values() if held.kind == kind}
 
-    async def finish(self, held: Held, report: Callable[[], Awaitable[T]]) -> T:
+    async def finish[T](self, held: Held, report: Callable[[], Awaitable[T]]) -> T:
         """Report the outcome of held work, even if the call is cancelled. After an error, the agent still has it."""
 
         async def finish() -> T:
@@ -223,7 +222,7 @@ class Agent:
             del self._held[held.kind, held.key]
         return self._spawn(release())
 
-    def _spawn(self, call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _spawn[T](self, call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(call)
         self._background.add(task)
         task.add_done_callback(self._background.discard)

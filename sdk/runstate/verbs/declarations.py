@@ -13,7 +13,7 @@ import os
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_current
 from runstate._operations.resource_settings import NOUNS, is_below_soft_limit, patch, reworded
@@ -23,8 +23,6 @@ from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import AuthError, ConfigError, ConflictError
 from runstate.units import Duration, check_count, parse_duration
-
-T = TypeVar("T")
 
 AGENT_ATTEMPTS = 10  # with the default backoff, they outlast an outage of at least four minutes
 LEASE_SECONDS = (5, 600)
@@ -50,7 +48,7 @@ class Declaration:
         """Return the cached resource, or else call `declare_now`."""
         return await space.cached(self._key, lambda: declare_now(space, *self._arguments))
 
-    async def use(self, space: Space, call: Callable[[Resource], Awaitable[T]]) -> T:
+    async def use[T](self, space: Space, call: Callable[[Resource], Awaitable[T]]) -> T:
         """Call `call` with the resource. If that has been deleted, declare it again and repeat the call."""
         return await with_current(space, lambda: self.resolve(space), call)
 

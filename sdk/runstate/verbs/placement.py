@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from runstate._operations.consuming.verdicts import classify
@@ -28,8 +28,6 @@ from runstate._session.session import Space
 from runstate.errors import ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError
 from runstate.keys import hash_args
 from runstate.verbs.runs import Run, run_info
-
-T = TypeVar("T")
 
 MARKER_NAME = "replay marker"
 
@@ -65,7 +63,7 @@ class Placement:
     def __init__(self, current: Run) -> None:
         self._current = current
 
-    async def send(self, work: Callable[[Run], Awaitable[T]], *, blocking: bool) -> T:
+    async def send[T](self, work: Callable[[Run], Awaitable[T]], *, blocking: bool) -> T:
         """Call `work` with the run for its jobs. This is the body of the step."""
         return await work(self._current)
 
@@ -90,7 +88,7 @@ class _NotedPlacement(Placement):
             if (note := self._notes.by_call.get(self._call)) is not None:
                 self._remember(note)
 
-    async def send(self, work: Callable[[Run], Awaitable[T]], *, blocking: bool) -> T:
+    async def send[T](self, work: Callable[[Run], Awaitable[T]], *, blocking: bool) -> T:
         routine = ROUTINE.get()
         assert routine is not None
         call = DurableCall(routine, blocking=blocking)

@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from runstate import _native
 from runstate._operations.billing.spending import read_run_total
@@ -42,8 +42,6 @@ from runstate.units import Duration
 from runstate.verbs import stray_threads
 from runstate.verbs.context import RunContext, RunInfo, context
 
-T = TypeVar("T")
-
 POLL_INTERVAL_SECONDS = 5.0
 WATCH_AFTER_SHARE = 0.2  # of that interval; the run is joined by then, and most calls have ended
 _ID_SHAPE = re.compile(r"scp_[0-9a-f]+")
@@ -55,7 +53,7 @@ _open_uses: set[Use[Any]] = set()  # of all threads and clients
 logger = logging.getLogger("runstate")
 
 
-class Use(Generic[T]):
+class Use[T]:
     """Makes a run current for one `with` block, which yields `value`.
 
     It is not a decorator, because that would end before an async function starts. A block that exits in another

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -21,8 +21,6 @@ from runstate.verbs.capacity.slots import pool_settings
 from runstate.verbs.declarations import check_attempts, declare_now, declare_or_update
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Verbs
-
-T = TypeVar("T")
 
 REQUIREMENTS = ("slots", "limit", "budget")
 HOOK_KINDS = ("notify", "undo", "none")
@@ -77,7 +75,7 @@ def _entries(group: str, resources: Mapping[str, Any] | None) -> Iterator[tuple[
         yield check_name(name, group), settings, f"{group}[{name!r}]"
 
 
-def _parse(group: str, resources: Settings | None, read: Callable[..., T]) -> dict[str, T]:
+def _parse[T](group: str, resources: Settings | None, read: Callable[..., T]) -> dict[str, T]:
     """Return the validated settings of each resource. Raises a ConfigError that names it."""
     parsed = {}
     for name, settings, what in _entries(group, resources):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from runstate._operations.lease_guard import ContextStack
 from runstate._runtime.checking import is_checking
@@ -16,11 +16,8 @@ from runstate.verbs.calls.hooks import CallHooks, block_with_hooks, block_with_h
 from runstate.verbs.context import RunContext
 from runstate.verbs.runs import Run
 
-C = TypeVar("C", bound=RunContext)
-T = TypeVar("T")
 
-
-class PerCall(Generic[T]):
+class PerCall[T]:
     """An option that is either a constant or computed from the arguments of each call."""
 
     def __init__(self, given: Any, name: str, parse: Callable[[Any, str], T]) -> None:
@@ -50,7 +47,7 @@ class PerCall(Generic[T]):
         return cast(T, self._given)
 
 
-class BlockVerb(Generic[C]):
+class BlockVerb[C: RunContext]:
     """A reentrant context manager that runs a verb's hooks around each block. Threads and tasks can share it."""
 
     def __init__(self, run: Run) -> None:

@@ -7,7 +7,7 @@ import os
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate import _native
 from runstate._operations import call_tracking, deadlocks
@@ -17,8 +17,6 @@ from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate.verbs.calls.hooks import CallHooks, Unfinished, loss_error, stop
 from runstate.verbs.runs import Run
-
-T = TypeVar("T")
 
 _open_calls: weakref.WeakSet[OpenCall] = weakref.WeakSet()
 
@@ -79,7 +77,7 @@ class OpenCall:
         ):
             yield
 
-    def perform(self, action: Callable[..., T], *args: Any) -> T:
+    def perform[T](self, action: Callable[..., T], *args: Any) -> T:
         """Run a blocking operation. A lost lease is raised before or after it."""
         self.raise_if_lost()
         with self.inside():
@@ -87,7 +85,7 @@ class OpenCall:
         self.raise_if_lost()
         return value
 
-    async def aperform(self, action: Callable[..., Awaitable[T]], *args: Any) -> T:
+    async def aperform[T](self, action: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run an async operation. A lost lease also cancels it."""
         self.raise_if_lost()
         guard = LeaseGuard(self.hooks.lease) if self.hooks.lease is not None and self.is_open else None
@@ -166,7 +164,7 @@ class OpenCall:
             self._attempt_calls.discard(self.hooks)
         return self._process == os.getpid()
 
-    async def _finish(self, hook: Coroutine[Any, Any, T]) -> T:
+    async def _finish[T](self, hook: Coroutine[Any, Any, T]) -> T:
         with self._monitor:
             return await hook
 

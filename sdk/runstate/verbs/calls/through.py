@@ -12,7 +12,7 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._operations.durable.engine.queue_slots import QueueSlot
 from runstate._operations.durable.state.routines import ROUTINE, keeping_busy
@@ -20,14 +20,12 @@ from runstate._runtime.threads import is_async, wait_until_done
 from runstate.errors import ConfigError
 from runstate.signals import call_in, wait_async, wait_blocking
 
-T = TypeVar("T")
-
 _WAIT = "a wait in call_through"
 
 _enqueuing: set[asyncio.Task[None]] = set()  # an event loop has only weak references to its tasks
 
 
-def call_through(enqueue: Callable[[Callable[[], None]], object], work: Callable[[], T]) -> T:
+def call_through[T](enqueue: Callable[[Callable[[], None]], object], work: Callable[[], T]) -> T:
     """Run work when a queue or a pool that several jobs share has a slot for it, and return its result.
 
     The work runs in the caller's thread, so it stays in the caller's job and run. The queue gets a task that lasts as
@@ -71,7 +69,7 @@ def call_through(enqueue: Callable[[Callable[[], None]], object], work: Callable
         return work()
 
 
-async def acall_through(
+async def acall_through[T](
     enqueue: Callable[[Callable[[], Awaitable[None]]], object], work: Callable[[], Awaitable[T]]
 ) -> T:
     """Async version of `call_through`. The queue must await the task, and `enqueue` can be an async function.

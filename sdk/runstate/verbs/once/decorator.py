@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, NoReturn, Protocol, overload
 
 from runstate._operations.billing.refusals import quotes_refused_key, refusals_under
 from runstate._operations.consuming.verdicts import classify
@@ -46,22 +46,18 @@ from runstate.verbs.once.call_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run, used_run
 from runstate.verbs.wrapper import check_function, wrap_function
 
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-R_co = TypeVar("R_co", covariant=True)
-
 ATTEMPTS = 3
 ERROR_CHARACTERS = 2_000
 
 logger = logging.getLogger("runstate")
 
 
-class OnceFunction(Protocol[P, R_co]):
+class OnceFunction[**P, R](Protocol):
     """A function that `once` has wrapped."""
 
     __name__: str
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the stored result for these arguments, or run the function."""
 
     def forget(self, *args: Any, **kwargs: Any) -> bool:
@@ -82,12 +78,12 @@ class OnceFunction(Protocol[P, R_co]):
         """Async version of `forget`."""
 
     @overload
-    def __get__(self, instance: None, owner: type, /) -> OnceFunction[P, R_co]: ...
+    def __get__(self, instance: None, owner: type, /) -> OnceFunction[P, R]: ...
 
     @overload
-    def __get__(
-        self: OnceFunction[Concatenate[Any, Q], R_co], instance: object, owner: type | None = None, /
-    ) -> OnceFunction[Q, R_co]: ...
+    def __get__[**Q](
+        self: OnceFunction[Concatenate[Any, Q], R], instance: object, owner: type | None = None, /
+    ) -> OnceFunction[Q, R]: ...
 
 
 @dataclass(frozen=True)
