@@ -44,5 +44,5 @@ def test_both_meters_draw_on_the_same_limits_and_budget(peers):
         provider.enqueue(status=429, retry_after="600")
         assert python() == 429
         [paused] = node(REQUEST)
-        assert "limit 'openai:gpt-4o-mini:output_tpm'" in paused
+        assert "limit 'llm:model:cooldown' is in a cooldown" in paused
         assert provider.stats()["requests"] == 4

@@ -195,11 +195,9 @@ export class Runstate implements AsyncDisposable {
   }
 
   /**
-   * Defines a durable queue with the defaults and rules that an agent needs.
+   * Defines a durable queue with the defaults that an agent needs.
    *
-   * Its jobs resume after any restart. Unlike those of a queue with `durable: true`, they keep every outcome that they
-   * have acted on, fail an attempt whose last model call has failed, and stop a model whose stream they close. Its
-   * `gather` throws if an input fails. A job keeps the rules with which it began.
+   * Its jobs resume after any restart. It differs from `queue` with `durable: true` only in its defaults.
    *
    * @example
    * const research = runstate.agent('researchers', async (topic: string) => takeNotes(topic));

@@ -9,7 +9,7 @@ import { recordedHeaders, withAge } from './recorded-form.js';
 import type { Identity } from './request-identity.js';
 import type { Api } from './usage.js';
 
-/** Returns whether a call is for embeddings in a step, unless SDK 0.2.0 has recorded it as a model call. */
+/** Returns whether a call is for embeddings in a step, unless the history has it as a model call, as those of SDK 0.2.0 do. */
 export function isStepEmbedding({ number, replay }: Routine, api: Api, { request }: Identity): boolean {
   return number !== HANDLER && api.endsWith('embeddings') && !replay.wouldMatch(request);
 }

@@ -4,8 +4,8 @@
  * The verbs of both SDKs replace a large value by a reference into a payload store, and escape data that looks like such a
  * reference. Handles pass values unchanged.
  *
- * Released workers do not unescape a message, so its reference has another marker. User data of that shape goes to the
- * store too, and all other small messages are sent as they are.
+ * Workers of runstate-sdk do not unescape a message, so its reference has another marker. User data of that shape goes to
+ * the store too, and all other small messages are sent as they are.
  */
 
 import { ConfigError, ResultTooLargeError } from '../errors.js';

@@ -36,8 +36,8 @@ import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
 import { type Run, usedRun } from './runs.js';
 import { checkFunction, keyArguments, splitSignal, wrap } from './wrapper.js';
 
-// Stored keys from feature level 1 have a failure in place of each release. Their last error says how many failures do not
-// count.
+// A key that was stored at feature level 1 has a failure in place of each release. Its last error then says how many
+// failures do not count.
 const UNSTARTED = / \[attempts that never started: (\d{1,7})\]$/;
 const ATTEMPTS_MAX = 1_000_000;
 // The start of a function's source: `x =>`, or a parameter list with one name or one flat pattern.

@@ -14,6 +14,7 @@ import OpenAI from 'openai';
 import { BudgetExceededError, Meter, receive, refusalOf } from 'runstate-cluster-sdk';
 import { isForeignCall, isModelCall } from '../../dist/llm/requests.js';
 import { Coverage, FURTHER_VARIABLES, furtherPathsOn, VARIABLES } from '../../dist/llm/servers.js';
+import { Origin } from '../../dist/operations/durable/history/upcast.js';
 import { STUCK, test } from '../durable/scene.js';
 import { cases } from '../support/fixtures.js';
 import { recordSpans } from '../support/tracing.js';
@@ -378,6 +379,16 @@ test('records a call to a further server', async (s, t) => {
   meter.instrument();
   await park(s, url);
   assert.deepEqual([await s.finish(), calls.length], [true, 1]);
+});
+
+test('charges a call to a further server without a record if the history began before format 4', async (s, t) => {
+  const { url, meter, spent } = await start(s, t);
+  t.mock.getter(Origin.prototype, 'lacksFurtherServers', () => true);
+  process.env.ANTHROPIC_FOUNDRY_BASE_URL = url;
+  meter.instrument();
+  await park(s, url);
+  const recorded = (await s.job.steps()).filter(({ kind }) => kind === 'model');
+  assert.deepEqual([recorded, await spent(), s.warned("or pass its server's URL to instrument()")], [[], 1, 1]);
 });
 
 for (const work of ['no call', 'a call', 'a sub-agent']) {

@@ -8,6 +8,7 @@ import { after, beforeEach, describe, it } from 'node:test';
 import Anthropic from '@anthropic-ai/sdk';
 import OpenAI from 'openai';
 import { BudgetExceededError, Meter, refusalOf } from 'runstate-cluster-sdk';
+import { keysFor } from '../../dist/llm/pauses.js';
 import { parseAmount } from '../../dist/money.js';
 import { holdTimers } from '../support/clocks.js';
 import { stoppedNode } from '../support/nodes.js';
@@ -123,15 +124,10 @@ describe("the charge equals the provider's bill", () => {
     await control('enqueue', { status: 500 });
     await control('enqueue', { status: 429, retry_after: '50' });
     const call = CALLS.chat(started).then();
-    await eventually(
-      async () =>
-        (
-          await started.run
-            .quota('llm:tpm')
-            .status()
-            .catch(() => ({}))
-        ).cooldownUntil,
-    );
+    const demand = { server: new URL(url).host, model: 'gpt-4o-mini', credential: 'Bearer test' };
+    const [{ key }] = keysFor('llm', started.rs.spaceId, demand, false);
+    const paused = () => started.run.quota('llm:model:cooldown').status({ key });
+    await eventually(async () => (await paused().catch(() => ({}))).cooldownUntil);
     await started.server.advance(51);
     await retry();
     await call;

@@ -173,19 +173,13 @@ for (const hasSucceeded of [true, false]) {
 const WAITS = { ask: () => ask('Refund?'), receive: () => receive('ok'), receiveAny: () => receiveAny(['ok']) };
 
 for (const [verb, wait] of Object.entries(WAITS)) {
-  test(`an agent fails for good if it calls ${verb} under once`, async (s) => {
+  test(`a durable job fails for good if it calls ${verb} under once`, async (s) => {
     const refund = s.rs.once(wait, { name: 'refund' });
     const solve = () => (s.effects.push('attempt'), refund().catch(() => s.act('refunded')));
-    assert.match(await s.run(solve, { isAgent: true }), new RegExp(`${verb} was called in a \`once\` function`));
+    assert.match(await s.run(solve), new RegExp(`${verb} was called in a \`once\` function`));
     assert.deepEqual(s.effects, ['attempt']);
   });
 }
-
-test('another durable job is only reported if it asks under once', async (s) => {
-  const refund = s.rs.once(WAITS.ask, { name: 'refund' });
-  assert.equal(await s.run(() => refund().catch(() => 'refunded')), 'refunded');
-  assert.equal(s.warned(`job ${s.job.id} may continue without its answer`), 1);
-});
 
 for (const [call, tool, warning] of [
   ['a step', (s) => s.act('refund'), "step 'act' is not recorded, because its caller belongs to no job"],

@@ -13,7 +13,7 @@ export interface BudgetDeclaration {
   limit: Amount;
   /**
    * When spending resets to 0, in UTC. `'run'` instead keeps a separate total for the nearest run that has a key, or else
-   * the top-level run, and needs feature level 3. By default, a new budget never resets.
+   * the top-level run. By default, a new budget never resets.
    */
   per?: BudgetPeriod | 'run' | undefined;
   /** The name of a tag of the runs. Each of its values has a separate total. */
