@@ -1,4 +1,4 @@
-"""The defaults of `agent`, its rules for other jobs, and which jobs follow them."""
+"""The defaults of `agent`, and the rules of a durable job for other jobs."""
 
 import asyncio
 import secrets
@@ -20,10 +20,6 @@ def invert(number: int) -> int:
     if number == 0:
         raise NonRetryableError("no such topic")
     return 12 // number
-
-
-def history_format(scene):
-    return run_sync(scene.job._space.request("GET", f"/tasks/{scene.job.id}/steps")).body["format"]
 
 
 # ---------------------------------------------------------------------- defaults
@@ -71,14 +67,6 @@ def test_a_worker_whose_key_may_not_configure_serves_an_agent_and_warns(name, ca
     assert caplog.text.count("has fewer than its 10 attempts") == 1
 
 
-def test_a_worker_names_the_level_that_an_agent_needs():
-    with runstate.testing.server(feature_level=3) as server:
-        client = server.client()
-        client.agent("leads", invert)
-        with pytest.raises(ConfigError, match=r"agent 'leads'.*level 4"):
-            client.serve()
-
-
 @pytest.mark.parametrize(("ttl", "keep", "warns"), [(0, "7d", True), ("1d", "7d", True), (0, "10m", False)])
 def test_warns_if_the_ttl_deletes_a_kept_history(client, name, caplog, ttl, keep, warns):
     client.agent(name, ttl=ttl, keep_history=keep)
@@ -88,10 +76,10 @@ def test_warns_if_the_ttl_deletes_a_kept_history(client, name, caplog, ttl, keep
 # ---------------------------------------------------------------------- gather
 
 
-def test_a_failed_input_fails_the_gather_of_an_agent(client, name):
-    client.agent(name, invert)
+def test_a_failed_input_fails_the_gather_of_a_durable_queue(client, name):
+    queue = client.queue(name, invert, durable=True)
     with serving(client), pytest.raises(TaskFailedError, match=r"1 of 3 inputs failed.*no such topic") as failure:
-        client.agent(name).gather([3, 0, 4])
+        queue.gather([3, 0, 4])
     assert failure.value.__cause__.input == 0
 
 
@@ -104,15 +92,14 @@ def test_a_caller_can_go_on_without_a_failed_input(client, name, caplog, options
     with serving(client):
         results = queue.gather([3, 0], **options)
     assert (results[0], len(results)) == (4, length)
-    assert "runstate.agent" not in caplog.text
+    assert "to raise instead" not in caplog.text
 
 
-@pytest.mark.parametrize(("agent", "attempts"), [(True, 1), (False, 4)])
-def test_a_failed_sub_agent_fails_an_agent_at_once_and_a_retry_reopens_it(scene, agents, agent, attempts):
+def test_a_failed_sub_agent_fails_its_lead_at_once_and_a_retry_reopens_it(scene, agents):
     readers = scene.client.agent(agents.queue.name)
     agents.failing.add("buggy")
-    assert "a bug" in scene.run(lambda: readers.agather(["good", "buggy"]), agent=agent)
-    assert scene.job.status().attempt == attempts
+    assert "a bug" in scene.run(lambda: readers.agather(["good", "buggy"]))
+    assert scene.job.status().attempt == 1
     agents.failing.clear()
     scene.job.retry()
     assert scene.finish() == ["good", "buggy"]
@@ -120,14 +107,14 @@ def test_a_failed_sub_agent_fails_an_agent_at_once_and_a_retry_reopens_it(scene,
 
 
 def test_a_recorded_gather_keeps_its_result_when_its_queue_becomes_an_agent(scene, caplog):
-    queues = [scene.client.queue(f"{scene.name} readers", invert, durable=True)]
+    queues = [scene.client.queue(f"{scene.name} readers", invert)]
 
     async def lead():
         return [await queues[-1].agather([3, 0]), await runstate.areceive("ok")]
 
     scene.start(lead)
     scene.pause()
-    assert "define the queue with `runstate.agent`" in caplog.text
+    assert "make the queue durable to raise instead" in caplog.text
     queues.append(scene.client.agent(f"{scene.name} readers", invert))
     scene.job.send("ok", True)
     assert scene.finish() == [[4], True]
@@ -155,30 +142,15 @@ def approve_late(scene, agents):
         return scene.job.result(HANG_SECONDS)
 
 
-@pytest.mark.parametrize("deploys_agent", [False, True])
-@pytest.mark.parametrize(("began_as_agent", "draft", "stored_format"), [(True, "fast", 5), (False, "slow", 3)])
-def test_a_job_keeps_the_rules_with_which_it_began(
-    scene, agents, caplog, began_as_agent, draft, stored_format, deploys_agent
-):
-    lead = failing_after_approval(scene, agents, own_timeout)
-    scene.start(lead, agent=began_as_agent)
-    with serving(scene.client, shutdown_timeout=0):
-        wait_for(lambda: scene.job.status().state == "delayed")
-    assert history_format(scene) == stored_format
-    scene.deploy(lead, agent=deploys_agent)
-    assert approve_late(scene, agents) == draft
-    assert ("goes on with the late result" in caplog.text) != began_as_agent
-
-
+@pytest.mark.parametrize("is_half_full", [False, True])
 @pytest.mark.parametrize("choose", [own_timeout, cancelled_caller, race])
-def test_a_half_full_history_keeps_timeouts_and_order(scene, agents, caplog, monkeypatch, choose):
-    monkeypatch.setattr(store.Store, "is_half_full", True)
-    scene.start(failing_after_approval(scene, agents, choose), agent=True)
+def test_failed_attempts_after_an_approval_keep_timeouts_and_order(scene, agents, monkeypatch, choose, is_half_full):
+    monkeypatch.setattr(store.Store, "is_half_full", is_half_full)
+    scene.start(failing_after_approval(scene, agents, choose))
     with serving(scene.client, shutdown_timeout=0):
         wait_for(lambda: scene.job.status().state == "delayed")
     approve_late(scene, agents)
     assert scene.effects == ["fast"] * 3
-    assert "half full" not in caplog.text
 
 
 def test_a_note_that_does_not_fit_fails_the_job_although_its_handler_catches_everything(scene, agents, monkeypatch):
@@ -190,7 +162,7 @@ def test_a_note_that_does_not_fit_fails_the_job_although_its_handler_catches_eve
         except Exception:
             return "own draft"
 
-    assert "history is full" in scene.run(lead, agent=True)
+    assert "history is full" in scene.run(lead)
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
@@ -202,7 +174,7 @@ def test_a_half_full_history_refers_to_a_large_result(scene, memory_server, monk
     monkeypatch.setattr(store.Store, "is_half_full", True)
     monkeypatch.setattr(store, "BYTES_MAX", 20_000)
     writers = scene.client.queue(f"{scene.name} writers", lambda _: secrets.token_urlsafe(37_500), ttl="1h")
-    scene.start(lead, agent=True)
+    scene.start(lead)
     scene.pause()
     if is_deleted:
         memory_server.advance("2d")
@@ -224,7 +196,7 @@ def test_a_retry_reopens_only_the_failures_that_no_step_or_wait_has_followed(sce
         return draft if isinstance(draft, str) else "own draft"
 
     agents.failing.add("buggy")
-    scene.start(lead, agent=True)
+    scene.start(lead)
     scene.job.send("ok", True)
     assert scene.finish().startswith("failed")
     assert ("retry with --from-step" in caplog.text) == is_handled
@@ -250,7 +222,7 @@ def test_a_retry_keeps_a_handled_failure_that_a_step_had_seen_first(scene, agent
         return draft if isinstance(draft, str) else "own draft"
 
     agents.failing.add("buggy")
-    assert "the database is down" in scene.run(lead, agent=True)
+    assert "the database is down" in scene.run(lead)
     agents.failing.clear()
     scene.again = True
     scene.job.retry()
@@ -265,7 +237,7 @@ def test_a_retry_reopens_a_failure_that_was_raised_after_a_step_of_another_branc
         return [await draft, await runstate.areceive("ok")]
 
     agents.failing.add("buggy")
-    assert "a bug" in scene.run(lead, agent=True)
+    assert "a bug" in scene.run(lead)
     agents.failing.clear()
     scene.job.retry()
     scene.pause()
@@ -279,7 +251,7 @@ def test_a_step_beside_a_reopened_job_does_not_make_its_old_failure_final(scene,
         return [await next(asyncio.as_completed(calls)), await runstate.areceive("ok")]
 
     agents.failing.add("slow")
-    scene.start(lead, agent=True)
+    scene.start(lead)
     with serving(scene.client):
         with pytest.raises(TaskFailedError, match="a bug"):
             scene.job.result(HANG_SECONDS)

@@ -1,4 +1,4 @@
-"""What an agent does about a model's error that its code never raised, and about a stream that it closes."""
+"""What a durable job does about a model's error that its code never raised, and about a stream that it closes."""
 
 import asyncio
 import threading
@@ -60,7 +60,7 @@ async def act():
 )
 def test_a_hidden_outage_is_retried(world, caplog, failure):
     world.connect(in_turn(failure, answer), rpm=100)
-    assert world.run(reading_quietly(world), agent=True) == "Hi"
+    assert world.run(reading_quietly(world)) == "Hi"
     assert "its handler returned although its last call of model 'gpt-4o' had failed" in caplog.text
 
 
@@ -71,14 +71,13 @@ def test_a_step_does_not_record_the_answer_of_a_hidden_outage(world):
         return text
 
     world.connect(in_turn(status(503), answer), rpm=100)
-    assert world.run(program, agent=True, attempts=1) == "Hi"
+    assert world.run(program, attempts=1) == "Hi"
 
 
 @pytest.mark.parametrize(
     ("code", "handling", "result"), [(503, "fallback", "Hi"), (503, "step", None), (400, "nothing", "")]
 )
-@pytest.mark.parametrize("agent", [False, True])
-def test_a_handled_or_permanent_error_fails_no_attempt(world, caplog, agent, code, handling, result):
+def test_a_handled_or_permanent_error_fails_no_attempt(world, caplog, code, handling, result):
     read = reading_quietly(world)
 
     async def program():
@@ -86,14 +85,8 @@ def test_a_handled_or_permanent_error_fails_no_attempt(world, caplog, agent, cod
         return text if handling == "nothing" else await (read() if handling == "fallback" else act())
 
     world.connect(in_turn(status(code), answer), rpm=100)
-    assert world.run(program, agent=agent, attempts=1) == result
+    assert world.run(program, attempts=1) == result
     assert "although" not in caplog.text
-
-
-def test_a_plain_queue_warns_of_a_hidden_outage(world, caplog):
-    world.connect(status(503), rpm=100)
-    assert world.run(reading_quietly(world)) == ""
-    assert "To fail such attempts, define its queue with `runstate.agent`" in caplog.text
 
 
 # ---------------------------------------------------------------------- closed streams
@@ -106,8 +99,7 @@ def connect_long_answer(world, **options):
     return resumed
 
 
-@pytest.mark.parametrize("agent", [False, True])
-def test_closing_a_stream_stops_the_provider_only_in_an_agent(world, caplog, agent):
+def test_closing_a_stream_stops_the_provider(world, caplog):
     async def program():
         async with aclosing(world.chunks(URL, STREAMED)) as chunks:
             await anext(chunks)
@@ -115,14 +107,12 @@ def test_closing_a_stream_stops_the_provider_only_in_an_agent(world, caplog, age
         await act()
 
     resumed = connect_long_answer(world, budget="5")
-    world.run_twice(program, agent=agent, attempts=1, keep_history="1d")
+    world.run_twice(program, attempts=1, keep_history="1d")
     call, _ = world.job.steps(content=True)
-    assert (world.sent, call.state) == (1, "failed" if agent else "succeeded")
-    assert call.content.text.count("Hi") <= 2 if agent else call.content.text == "Hi" * 101
+    assert (world.sent, call.state) == (1, "failed")
+    assert call.content.text.count("Hi") <= 2
     assert float(call.cost) == float(world.spent()) > 0
-    assert ["charged in full" in each for each in job_warnings(caplog) if "replayed" not in each] == [True] * (
-        not agent
-    )
+    assert not [each for each in job_warnings(caplog) if "replayed" not in each]
 
 
 def test_a_stream_that_is_closed_handles_the_error_before_it(world):
@@ -134,7 +124,7 @@ def test_a_stream_that_is_closed_handles_the_error_before_it(world):
 
     resumed = threading.Event()
     world.connect(in_turn(status(503), lambda _: stream_of(EVENTS[0], resumed, *EVENTS)), rpm=100)
-    world.run(program, agent=True, attempts=1)
+    world.run(program, attempts=1)
     assert world.sent == 2
 
 
@@ -150,7 +140,7 @@ def test_a_replay_that_reads_beyond_a_closed_stream_fails(world, monkeypatch):
     monkeypatch.setattr(turns, "TIMEOUT_MARGIN_SECONDS", 0)
     resumed = connect_long_answer(world)
     with pytest.raises(TaskFailedError, match="read them inside a step"):
-        world.run_twice(program, agent=True, attempts=1)
+        world.run_twice(program, attempts=1)
 
 
 def test_a_timeout_that_closed_a_silent_stream_fires_again_in_a_replay(client, name):
@@ -164,7 +154,7 @@ def test_a_timeout_that_closed_a_silent_stream_fires_again_in_a_replay(client, n
         resumed.set()
 
     resumed = connect_long_answer(world)
-    world.run_twice(program, agent=True, attempts=1)
+    world.run_twice(program, attempts=1)
     assert world.sent == 1
 
 

@@ -3,7 +3,6 @@
 import pytest
 
 import runstate
-from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, TaskFailedError, step
 from runstate.testing import server
 from tests.sdk.durable.scene import wait_for
@@ -100,17 +99,6 @@ def test_check_counts_the_diverging_jobs_by_build(shop, capsys):
         pause(client, shop.queue.send(order))
     assert shop.deploy("c", "wording").check_replay().builds == {"a": 1, "b": 2}
     assert "keep build 'b' for 2 jobs" in capsys.readouterr().err
-
-
-def test_level_7_fails_the_job_with_a_warning_and_refuses_leftovers(name, caplog):
-    with server(feature_level=7) as started:
-        shop = Shop(started, name)
-        job = shop.approved(shop.deploy("old"))
-        with serving(shop.deploy("new", "wording")), pytest.raises(TaskFailedError, match="DivergedError"):
-            job.result(HANG_SECONDS)
-        assert "still fails, until the cluster has feature level 8" in caplog.text
-        with pytest.raises(ConfigError, match="RUNSTATE_LEFTOVERS needs feature level 8"):
-            shop.deploy("old", leftovers=True).serve()
 
 
 def test_build_comes_from_the_environment(monkeypatch):

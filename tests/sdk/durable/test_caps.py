@@ -32,14 +32,6 @@ def top_up(scene):
     scene.job.retry()
 
 
-def test_a_job_that_is_no_agent_can_report_a_refusal_in_a_step_before_it_fails(scene, search):
-    async def lead():
-        await scene.act(await search())
-
-    assert "BudgetExceededError" in scene.run(lead, fail_at_cap=True)
-    assert scene.effects == ["refused", "no results"]
-
-
 @pytest.mark.parametrize("where", ["step", "once in a step", "failed step", "handler"])
 def test_a_job_fails_before_it_records_a_caught_refusal(scene, search, where):
     async def fail_without_results():
@@ -65,7 +57,7 @@ def test_a_job_fails_before_it_records_a_caught_refusal(scene, search, where):
         "failed step": step(fail_without_results),
         "handler": search,
     }
-    assert "BudgetExceededError" in scene.run(lead, fail_at_cap=True, agent=where == "handler")
+    assert "BudgetExceededError" in scene.run(lead, fail_at_cap=True)
     top_up(scene)
     assert scene.finish() == "three results"
     assert scene.effects == ["refused", "three results"]

@@ -319,23 +319,3 @@ def test_a_check_needs_a_durable_queue_and_the_permission_content(scene):
         other.queue(scene.name, print, durable=True)
         with pytest.raises(AuthError, match="lacks the permission `content`"):
             other.check_replay(progress=False)
-
-
-@pytest.mark.parametrize(("first_format", "emails"), [(3, 1), (2, 3)])
-def test_a_step_in_the_default_executor_is_recorded_unless_its_history_is_older(
-    scene, monkeypatch, first_format, emails
-):
-    email = step(lambda text: scene.effects.append(text), name="email")
-
-    async def program():
-        await asyncio.get_running_loop().run_in_executor(None, email, "order 17")
-        return await runstate.areceive("ok")
-
-    scene.start(program)
-    with monkeypatch.context() as patch:
-        patch.setattr("runstate._operations.durable.history.store.PLAIN_FORMAT", first_format)
-        scene.pause()
-    assert scene.client.check_replay().passed == 1
-    scene.job.send("ok", True)
-    assert scene.finish() is True
-    assert scene.effects == ["order 17"] * emails

@@ -152,7 +152,7 @@ def test_a_race_keeps_its_winner_if_it_ends_during_the_replay_of_another_branch(
         scene.effects.append(await first)
         await runstate.areceive("ok")
 
-    scene.start(lead, agent=True)
+    scene.start(lead)
     with serving(scene.client):
         wait_for(lambda: scene.effects and scene.job.status().state == "delayed")
         scene.job.send("ok", True)
@@ -179,7 +179,7 @@ def test_a_retried_race_keeps_its_winner_if_it_begins_during_the_replay_of_anoth
         await runstate.areceive("ok")
 
     agents.failing.add("buggy")
-    assert "a bug" in scene.run(lead, agent=True)
+    assert "a bug" in scene.run(lead)
     agents.failing.clear()
     scene.again = True
     with serving(scene.client):
@@ -191,7 +191,7 @@ def test_a_retried_race_keeps_its_winner_if_it_begins_during_the_replay_of_anoth
     assert set(scene.effects) == {"slow"}
 
 
-def test_a_retried_job_answers_a_branch_whose_recorded_step_follows_its_failure(scene, agents, caplog):
+def test_a_retried_job_answers_a_branch_whose_recorded_step_follows_its_failure(scene, agents):
     async def lead():
         try:
             return await asyncio.create_task(agents.queue("buggy"))
@@ -199,13 +199,12 @@ def test_a_retried_job_answers_a_branch_whose_recorded_step_follows_its_failure(
             await scene.act("clean up")
 
     agents.failing.add("buggy")
-    assert "a bug" in scene.run(lead, agent=True)
+    assert "a bug" in scene.run(lead)
     agents.failing.clear()
     with serving(scene.client):
         agents.queue.job(agents.ids["buggy"]).retry().result(HANG_SECONDS)
         assert scene.job.retry().result(HANG_SECONDS) == "buggy"
     assert scene.effects == ["clean up"]
-    assert "recorded order" not in caplog.text
 
 
 def test_a_loser_that_failed_late_does_not_win_after_its_retry(scene, agents):
@@ -250,7 +249,7 @@ def test_the_timeout_of_a_reopened_job_does_not_wait_for_its_failure(scene, agen
         agents.released.add("slow")
 
 
-def test_a_retry_does_not_wait_for_the_failure_of_a_cancelled_loser(scene, agents, caplog):
+def test_a_retry_does_not_wait_for_the_failure_of_a_cancelled_loser(scene, agents):
     async def lead():
         jobs = [await agents.queue.asend(name) for name in ("good", "buggy")]
         winner, loser = [asyncio.ensure_future(job.aresult()) for job in jobs]
@@ -266,27 +265,6 @@ def test_a_retry_does_not_wait_for_the_failure_of_a_cancelled_loser(scene, agent
     scene.job.cancel()
     scene.job.retry().send("ok", True)
     assert scene.finish() is True
-    assert "recorded order" not in caplog.text
-
-
-def test_a_replay_that_omits_a_result_warns_and_continues(scene, agents, caplog):
-    async def lead():
-        jobs = [await agents.queue.asend(name) for name in "ab"]
-        await asyncio.gather(*[job.aresult() for job in jobs if not scene.again])
-        return await runstate.areceive("ok")
-
-    assert scene.restart(lead, approve=True, **STUCK) is True
-    assert "has not repeated its waits for other jobs" in caplog.text
-
-
-def test_the_note_on_an_open_wait_gives_way_in_a_full_history(scene, agents, monkeypatch):
-    async def lead():
-        await cancelled_caller(agents)
-        agents.released.add("slow")
-        return [await scene.act(number) for number in range(4)][-1]
-
-    monkeypatch.setattr(store, "RECORDS_MAX", 10)
-    assert scene.run(lead) == "did 3"
 
 
 def test_a_polling_loop_fills_no_history(scene, agents):
@@ -300,42 +278,6 @@ def test_a_polling_loop_fills_no_history(scene, agents):
 
     scene.run(lead)
     assert [each.number for each in scene.job.steps()] == [1, 5]
-
-
-@pytest.mark.parametrize("in_step", [False, True])
-@pytest.mark.parametrize("look", [own_timeout, cancelled_caller])
-def test_a_routine_that_raises_after_a_replayed_timeout_waits_again(scene, agents, look, in_step):
-    async def poll():
-        draft = await look(agents)
-        await scene.act("acknowledge")
-        agents.released.add("slow")
-        if draft != "slow":
-            raise RetryLater(0)
-        return draft
-
-    assert scene.run(step(poll) if in_step else poll, attempts=1) == "slow"
-    assert scene.effects == ["acknowledge"]
-
-
-@pytest.mark.parametrize(("in_step", "result"), [(True, "fast"), (False, "slow")])
-def test_failures_after_an_approval_keep_the_timeout_or_warn(scene, agents, caplog, in_step, result):
-    async def publish():
-        if runstate.context().attempt < 3:
-            raise OSError("no connection")
-
-    async def lead():
-        draft = await own_timeout(agents)
-        await runstate.areceive("ok")
-        await (step(publish) if in_step else publish)()
-        return draft
-
-    scene.start(lead)
-    with serving(scene.client):
-        wait_for(lambda: scene.job.status().state == "delayed")
-        agents.finish("slow")
-        scene.job.send("ok", True)
-        assert scene.job.result(HANG_SECONDS) == result
-    assert ("may not cover their results" in caplog.text) != in_step
 
 
 # ---------------------------------------------------------------------- gather
@@ -397,10 +339,10 @@ def test_a_gather_that_does_not_fit_in_the_history_is_read_from_its_group(scene,
     assert scene.effects == [0, 1, 2]
 
 
-def test_a_replay_gets_the_result_of_a_job_that_was_retried_between_two_attempts(scene, agents, caplog):
+def test_a_replay_gets_the_result_of_a_job_that_was_retried_between_two_generations(scene, agents):
     async def lead():
         draft = asyncio.ensure_future((await agents.queue.asend("slow")).aresult())
-        if runstate.context().attempt == 1:
+        if not scene.again:
             await draft
         await asyncio.sleep(0)
         if scene.first_time("retry"):
@@ -410,16 +352,16 @@ def test_a_replay_gets_the_result_of_a_job_that_was_retried_between_two_attempts
         return [await draft, await runstate.areceive("ok")]
 
     agents.failing.add("slow")
-    scene.start(lead, backoff="1h", **STUCK)
+    scene.start(lead, **STUCK)
     with serving(scene.client):
-        wait_for(lambda: scene.job.status().state == "delayed")
+        wait_for(lambda: scene.job.status().state == "failed")
+        scene.again = True
         agents.failing.clear()
         agents.queue.job(agents.ids["slow"]).retry()
-        scene.job.wake()
+        scene.job.retry()
         wait_for(lambda: scene.job.steps()[-1].name == "ok")
         scene.job.send("ok", True)
         assert scene.job.result(HANG_SECONDS) == ["slow", True]
-    assert "recorded order" not in caplog.text
 
 
 def test_a_failure_is_replayed_although_a_step_has_moved_its_handle_to_a_retry(scene, agents):

@@ -30,7 +30,7 @@ def test_a_lead_that_has_paused_rejoins_its_gather(scene, agents, is_nested, nam
         with runstate.use(part.child(key="web") if is_nested else part):
             return await agents.queue.agather(["slow"], name=name_of_gather)
 
-    scene.start(lead, agent=True, pause_after=0)
+    scene.start(lead, pause_after=0)
     with serving(scene.client):
         wait_for_pause(scene, agents)
         agents.released.add("slow")

@@ -46,8 +46,7 @@ def test_each_failure_is_logged_once_although_it_is_replayed(scene, caplog):
     ]
 
 
-@pytest.mark.parametrize(("agent", "level"), [(True, logging.INFO), (False, logging.WARNING)])
-def test_a_step_that_meets_a_stopped_run_is_no_warning_in_an_agent(scene, caplog, agent, level):
+def test_a_step_that_meets_a_stopped_run_is_no_warning(scene, caplog):
     @step(name="delegate")
     async def delegate():
         raise runstate.ScopeCancelledError
@@ -57,8 +56,8 @@ def test_a_step_that_meets_a_stopped_run_is_no_warning_in_an_agent(scene, caplog
             await delegate()
 
     with caplog.at_level(logging.INFO, "runstate"):
-        scene.run(program, agent=agent)
-    assert [each.levelno for each in caplog.records if "step 'delegate'" in each.message] == [level]
+        scene.run(program)
+    assert [each.levelno for each in caplog.records if "step 'delegate'" in each.message] == [logging.INFO]
 
 
 def test_a_pause_of_a_framework_is_no_warning(scene, caplog):
@@ -151,15 +150,11 @@ def test_content_needs_its_permission_or_admin(scene, permissions, is_allowed):
             assert contents(job)[0].result == "did refund"
 
 
-def test_keep_history_needs_a_durable_queue_and_feature_level_5(client):
+def test_keep_history_needs_a_durable_queue_and_at_most_a_year(client):
     with pytest.raises(ConfigError, match="keep_history: has no effect without durable=True"):
         client.queue("tickets", print, keep_history="1d")
     with pytest.raises(ConfigError, match="keep_history: must be at most 365 days"):
         client.queue("tickets", print, durable=True, keep_history="366d")
-    with runstate.testing.server(feature_level=4) as server, server.client() as older:
-        older.queue("tickets", print, durable=True, keep_history="1d")
-        with pytest.raises(runstate.RunstateError, match=r"keep_history= of queue 'tickets' needs feature level 5"):
-            older.serve(handle_signals=False)
 
 
 def rows(case):

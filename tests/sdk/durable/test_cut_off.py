@@ -1,4 +1,4 @@
-"""The worker reports the work, timers and facts that a pause or a replay loses, and is quiet about correct programs."""
+"""The worker reports the work and timers that a pause or a replay loses, and is quiet about correct programs."""
 
 import asyncio
 import concurrent.futures
@@ -12,7 +12,6 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
-from runstate._operations.durable.history import store
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving
 
@@ -116,21 +115,6 @@ def test_a_timeout_beside_a_receive_is_kept_or_reported(scene, agents, caplog, p
 
     pause(scene, agents, lambda: asyncio.gather(consult(), runstate.areceive("done")), pause_after=pause_after)
     assert ["does not fire" in each for each in caplog.messages] == [True] * (pause_after is None)
-
-
-@pytest.mark.parametrize(("child", "is_lost"), [("slow", True), ("buggy", True), ("fast", False)])
-def test_a_half_full_history_reports_what_it_does_not_record(scene, agents, monkeypatch, caplog, child, is_lost):
-    async def lead():
-        try:
-            await (await agents.queue.asend(child)).aresult(timeout=0.05 if child == "slow" else None)
-        except runstate.RunstateError:
-            agents.released.add("slow")
-        await scene.act("publish")
-
-    monkeypatch.setattr(store.Store, "is_half_full", True)
-    agents.failing.add("buggy")
-    scene.run(lead)
-    assert ("is more than half full" in caplog.text) == is_lost
 
 
 def stack_of(thread):

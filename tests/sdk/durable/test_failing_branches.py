@@ -82,7 +82,7 @@ def test_a_step_that_has_returned_can_leave_a_nested_step_running(scene, caplog)
         await receipts[0]
 
     receipts = []
-    scene.run(program, agent=True)
+    scene.run(program)
     assert scene.effects == ["paid", "receipt"]
     assert not caplog.messages
 
@@ -124,7 +124,7 @@ def test_a_caught_error_withdraws_the_question_beside_it(scene, ask, join, in_st
             await (step(order) if in_step else order)()
         return await runstate.areceive("ok")
 
-    scene.start(program, agent=True, attempts=1)
+    scene.start(program, attempts=1)
     scene.pause()
     with pytest.raises(runstate.ConflictError) as refusal:
         questions[0].answer(True)
@@ -136,7 +136,7 @@ def test_a_caught_error_withdraws_the_question_beside_it(scene, ask, join, in_st
 
 def test_a_question_stays_open_if_the_error_beside_it_fails_the_attempt(scene):
     order, questions = ask_beside_failure(scene, runstate.aask, in_group)
-    assert "out of stock" in scene.run(order, agent=True, attempts=1)
+    assert "out of stock" in scene.run(order, attempts=1)
     questions[0].answer("yes")
     scene.job.retry()
     assert scene.finish() == ["yes", None]
@@ -168,7 +168,7 @@ def test_a_passing_error_is_not_final_because_a_parallel_branch_has_started_a_st
         return "done"
 
     has_ended = None
-    assert scene.run(program, agent=True, attempts=2) == "done"
+    assert scene.run(program, attempts=2) == "done"
     assert scene.effects.count("other work") == 1
 
 
@@ -183,7 +183,7 @@ def test_an_error_stays_final_if_a_step_has_undone_work_because_of_it(scene, has
             raise
         return "booked"
 
-    error = scene.run(program, agent=True, attempts=3, **STUCK)
+    error = scene.run(program, attempts=3, **STUCK)
     assert "no answer" in error
     assert (f"`runstate retry {scene.job.id} --from-step 3`" in error) == has_branches
     assert scene.effects == ["book", "try charge", "release"]
@@ -204,7 +204,7 @@ def test_a_divergence_names_the_clean_up_of_a_cancelled_branch(scene):
         if scene.first_time("error"):
             raise ConnectionError("no answer")
 
-    assert "clean up in plain code" in scene.run(lambda: in_group(work(), fail_once()), agent=True, **STUCK)
+    assert "clean up in plain code" in scene.run(lambda: in_group(work(), fail_once()), **STUCK)
 
 
 def test_a_divergence_names_a_slot_around_a_step(scene):
@@ -220,7 +220,7 @@ def test_a_divergence_names_a_slot_around_a_step(scene):
         await runstate.areceive("ok")
 
     holders = []
-    assert "take it inside the step" in scene.restart(program, approve=True, agent=True, **STUCK)
+    assert "take it inside the step" in scene.restart(program, approve=True, **STUCK)
 
 
 def test_a_timeout_that_fires_only_in_a_replay_fails_the_attempt(scene):
@@ -239,7 +239,7 @@ def test_a_timeout_that_fires_only_in_a_replay_fails_the_attempt(scene):
         await runstate.areceive("ok")
         return price
 
-    assert "decide a timeout inside a step" in scene.restart(program, approve=True, agent=True, attempts=1)
+    assert "decide a timeout inside a step" in scene.restart(program, approve=True, attempts=1)
 
 
 def test_a_replay_waits_out_a_cancelled_model_call_for_longer_than_it_may_be_stuck(scene):
@@ -248,7 +248,7 @@ def test_a_replay_waits_out_a_cancelled_model_call_for_longer_than_it_may_be_stu
             await asyncio.wait_for(scene.ask("draft", delay=HANG_SECONDS), 2 * STUCK["replay_timeout"])
         return await runstate.areceive("ok")
 
-    scene.start(program, agent=True, **STUCK)
+    scene.start(program, **STUCK)
     with serving(scene.client):
         wait_for(lambda: scene.job.status().state == "delayed")
         scene.job.send("ok", True)

@@ -4,9 +4,8 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
-from runstate import NonRetryableError, TaskFailedError
-from runstate.testing import server
-from tests.sdk.durable.scene import PATIENT, Agents, Scene, until, wait_for
+from runstate import NonRetryableError, RunstateError, TaskFailedError
+from tests.sdk.durable.scene import PATIENT, until, wait_for
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("short_timers")
@@ -19,7 +18,8 @@ def wait_until(job, state):
 class Analyst:
     """A sub-agent whose search fails once. It goes on without the search, and waits for approval.
 
-    For the topic "bug", it only acts out the state of `bug`.
+    The search is a `once` function, whose failure no history keeps, so a retry that reaches the job repeats it. For the
+    topic "bug", the job only acts out the state of `bug`.
     """
 
     def __init__(self, scene):
@@ -27,7 +27,7 @@ class Analyst:
         self.needs_search = False
         self.bug = "hidden"
         self.job = None
-        self._search = scene.client.queue(f"{scene.name} search", self._handle_search)
+        self._search = scene.client.once(self._handle_search, name=f"{scene.name} search")
         self.queue = scene.client.queue(f"{scene.name} analysts", self._handle, durable=True, concurrency=2, **PATIENT)
 
     async def _handle_search(self, _):
@@ -43,8 +43,8 @@ class Analyst:
                 raise NonRetryableError("a bug")
             return self.bug
         try:
-            text = await self._search.acall("prices")
-        except TaskFailedError:
+            text = await self._search("prices")
+        except RunstateError:
             if self.needs_search:
                 raise NonRetryableError("nothing to report") from None
             text = "our own figures"
@@ -224,19 +224,6 @@ def test_a_member_that_fails_again_lets_its_lead_sleep(scene, agents):
         retry_the_failure(agents)
         assert scene.job.result(HANG_SECONDS) == ["bug"]
     assert len(scene.effects) == 3
-
-
-def test_a_need_pauses_with_a_failed_member_at_level_6(name):
-    with server(feature_level=6) as cluster:
-        scene = Scene(cluster.client(run=name), name)
-        agents = Agents(scene.client, name)
-        agents.failing.add("bug")
-        scene.start(lambda: first_result(scene, agents), pause_after=0)
-        with serving(scene.client):
-            wait_for(lambda: scene.effects)
-            wait_until(scene.job, "delayed")
-            agents.released.add("slow")
-            assert scene.job.result(HANG_SECONDS) == ["slow"]
 
 
 def test_a_paused_lead_counts_all_resumed_members_and_replays_for_few(scene):

@@ -392,14 +392,6 @@ def test_invalid_definitions_are_refused(client, name):
             define()
 
 
-def test_hook_needs_feature_level_8(name):
-    with testing.server(feature_level=7) as old:
-        book = old.client(run=name).agent(name, lambda _: None)
-        book.on_failure(print)
-        with pytest.raises(ConfigError, match=r"on_failure of queue .* level 8"):
-            book.send("LH 400")
-
-
 def test_made_up_failure_has_its_steps_newest_first():
     failure = testing.failure(Order("LH 400"), state="cancelled", steps=[("reserve", {"seat": 7}), "charge"])
     assert (failure.input, failure.reason) == (Order("LH 400"), "cancelled")

@@ -249,11 +249,12 @@ def test_replays_a_failed_call(world, respond, seen):
                 items.append(chunk)
         except httpx2.TransportError as error:
             items.append(type(error))
+        await step(asyncio.sleep, name="go on without it")(0)
         return items
 
     world.connect(respond, rpm=100)
     assert world.run_twice(program) == seen
-    assert (world.sent, [each.state for each in world.job.steps()]) == (1, ["failed"])
+    assert (world.sent, [each.state for each in world.job.steps()]) == (1, ["failed", "succeeded"])
 
 
 def test_a_replay_has_the_headers_except_cookies_and_framing(world):
@@ -262,6 +263,7 @@ def test_a_replay_has_the_headers_except_cookies_and_framing(world):
 
     async def program():
         world.seen.append(dict((await world.request()).headers))
+        await step(asyncio.sleep, name="go on without it")(0)
         if len(world.seen) == 1:
             raise RetryLater(0)
 

@@ -16,13 +16,6 @@ from tests.sdk.support.workers import serving
 pytestmark = pytest.mark.usefixtures("replay_clock")
 
 
-@pytest.fixture(params=[7, 8], ids="level {}".format)
-def client(request, name):
-    """From level 8, the cluster decides about an offer. Below it, the SDK does."""
-    with runstate.testing.server(feature_level=request.param) as server:
-        yield server.client(run=name)
-
-
 class FollowUp(BaseModel):
     text: str
 

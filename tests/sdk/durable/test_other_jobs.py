@@ -4,8 +4,6 @@ import pytest
 
 import runstate
 from runstate import NotFoundError, TaskFailedError, step
-from runstate._operations.durable.history import store
-from runstate.testing import server
 from tests.sdk.durable.test_steps import finish, pause, start
 
 
@@ -88,25 +86,6 @@ def test_a_replay_sees_each_ending_of_a_child_that_the_handler_has_retried(clien
     assert seen == [["OSError: no connection", None, {"notes on tides"}]] * 2
 
 
-def test_a_retry_reopens_a_child_whose_failure_a_step_follows(client, name, child):
-    def handle(_):
-        notes = child.result_or_error()
-        step(lambda: None, name="other work")()
-        return sorted(notes) if isinstance(notes, set) else 1 / 0
-
-    child.is_down = True
-    with pytest.raises(TaskFailedError):
-        finish(client, job := start(client, name, handle, attempts=1))
-    child.is_down = False
-    assert finish(client, job.retry()) == ["notes on tides"]
-
-
-def test_results_of_children_leave_half_of_a_history_to_its_calls(client, name, child, monkeypatch):
-    monkeypatch.setattr(store, "RECORDS_MAX", 12)  # five calls need 10 records, and their results 5 more
-    job = start(client, name, lambda _: sum(len(child.queue(f"topic {n}")) for n in range(5)))
-    assert finish(client, job) == 5
-
-
 # ---------------------------------------------------------------------- the job's ID
 
 
@@ -137,8 +116,3 @@ def ids_in_generations(client, name, *, records_from):
 def test_a_job_keeps_its_id_through_retries(client, name, records_from):
     first, seen = ids_in_generations(client, name, records_from=records_from)
     assert seen == [first] * 3
-
-
-def test_level_4_gives_each_generation_its_own_id_because_it_deletes_earlier_ones():
-    with server(feature_level=4) as old:
-        assert len(set(ids_in_generations(old.client(), "refunds", records_from=3)[1])) == 3

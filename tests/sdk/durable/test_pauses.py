@@ -15,9 +15,8 @@ from runstate import step
 from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.other_jobs import job_waits, pauses
 from runstate._operations.durable.state.routines import ROUTINE, JobWait
-from runstate.testing import server
 from runstate.verbs.queues.gather_group import Group
-from tests.sdk.durable.scene import Agents, Scene, until, wait_for
+from tests.sdk.durable.scene import until, wait_for
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("short_timers")
@@ -209,21 +208,13 @@ def test_the_last_job_to_join_a_cycle_gets_a_deadlock_error(scene):
             scene.job.result(HANG_SECONDS)
 
 
-@pytest.mark.parametrize(
-    ("level", "pause_after", "text"),
-    [(5, 0, "needs feature level 6"), (6, None, "set pause_after=")],
-    ids=["level", "hint"],
-)
-def test_a_lead_that_keeps_its_worker_says_why_once(name, monkeypatch, caplog, level, pause_after, text):
+def test_a_lead_that_keeps_its_worker_says_why_once(scene, agents, monkeypatch, caplog):
     monkeypatch.setattr(pauses, "HINT_SECONDS", 0)
-    with server(feature_level=level) as started:
-        scene = Scene(started.client(run=name), name)
-        agents = Agents(scene.client, name)
-        scene.start(lambda: agents.queue.agather(["slow"]), pause_after=pause_after)
-        with serving(scene.client):
-            wait_for(lambda: text in caplog.text)
-            agents.released.add("slow")
-            assert scene.job.result(HANG_SECONDS) == ["slow"]
+    scene.start(lambda: agents.queue.agather(["slow"]))
+    with serving(scene.client):
+        wait_for(lambda: "set pause_after=" in caplog.text)
+        agents.released.add("slow")
+        assert scene.job.result(HANG_SECONDS) == ["slow"]
     assert len(caplog.messages) == 1
 
 

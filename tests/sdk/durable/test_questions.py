@@ -16,9 +16,8 @@ from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.state.attempt_end import Phase
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_sync
-from runstate.testing import server
 from runstate.verbs import question_rows
-from tests.sdk.durable.scene import STUCK, Scene, define, until, wait_for
+from tests.sdk.durable.scene import STUCK, define, until, wait_for
 from tests.sdk.durable.test_steps import finish, pause, start
 from tests.sdk.support.workers import serving
 
@@ -152,8 +151,7 @@ def test_an_answer_reaches_a_lead_whose_sub_agents_wait_for_what_it_does_next(sc
         assert scene.job.result(HANG_SECONDS) == [["slow"], None]
 
 
-@pytest.mark.parametrize(("agent", "state"), [(True, "ended"), (False, "open")])
-def test_an_agents_retry_from_a_step_ends_the_question_of_a_discarded_sub_agent(client, name, agent, state):
+def test_a_retry_from_a_step_ends_the_question_of_a_discarded_sub_agent(client, name):
     drafts = iter(["draft 1", "draft 2"])
     write = step(lambda: next(drafts), name="write")
     publishers = define(client, f"{name}-publishers", lambda draft: runstate.ask(draft))
@@ -162,13 +160,13 @@ def test_an_agents_retry_from_a_step_ends_the_question_of_a_discarded_sub_agent(
         draft = write()
         return publishers.gather([draft], timeout=0.2 if draft == "draft 1" else HANG_SECONDS)
 
-    job = define(client, name, lead, agent=agent, attempts=1).send("tides")
+    job = define(client, name, lead, attempts=1).send("tides")
     with serving(client):
         (old,) = wait_for(lambda: job.status().state == "failed" and job.questions())
         job.retry(from_step=1)
         (new,) = wait_for(lambda: [each for each in job.questions() if each.data == "draft 2"])
-        assert client.question(old.id).state == state
-        assert job.questions() == ([new] if agent else [old, new])
+        assert client.question(old.id).state == "ended"
+        assert job.questions() == [new]
         new.answer("approved")
         assert job.result(HANG_SECONDS) == ["approved"]
 
@@ -343,10 +341,6 @@ def test_questions_are_listed_with_those_of_sub_agents_and_only_for_their_custom
         assert listed[0].job.result(HANG_SECONDS) == Draft(text=listed[0].data, draft="fine")
 
 
-def test_a_pickle_of_an_earlier_release_finds_the_class():
-    assert pickle.loads(b"crunstate.verbs.questions\nQuestion\n.") is runstate.Question
-
-
 @pytest.mark.parametrize("id_", ["qst_unknown", "a b", "../tasks", "é", "x" * 65, ""])
 def test_any_wrong_id_from_a_link_is_not_found(client, id_):
     with pytest.raises(NotFoundError):
@@ -421,20 +415,3 @@ def test_invalid_arguments_are_rejected(arguments, error, text):
 def test_ask_needs_a_durable_job():
     with pytest.raises(ConfigError, match="only the handler of a durable job"):
         runstate.ask("Pay 5?")
-
-
-def test_questions_need_feature_level_7(name):
-    with server(feature_level=6) as cluster:
-        scene = Scene(cluster.client(), name)
-
-        async def program():
-            await areceive("ok")
-            await aask("Pay 5?")
-
-        queue = scene.start(program, attempts=1)
-        scene.pause()
-        for action in (queue.questions, lambda: scene.client.question("q"), lambda: queue.waiting()[0].answer(1)):
-            with pytest.raises(ConfigError, match="needs feature level 7"):
-                action()
-        scene.job.send("ok", True)
-        assert "`runstate.ask` needs feature level 7" in scene.finish()

@@ -1,4 +1,4 @@
-"""An agent's history has each result that it has got, in the order in which it got them."""
+"""A history has each result that its job has got, in the order in which it got them."""
 
 import asyncio
 import re
@@ -36,7 +36,7 @@ def test_a_retry_keeps_a_failure_that_was_read_while_another_branch_replayed(sce
         return text
 
     agents.failing.add("buggy")
-    assert "the database is down" in scene.run(lead, agent=True)
+    assert "the database is down" in scene.run(lead)
     agents.failing.clear()
     scene.again = True
     scene.job.retry()
@@ -62,7 +62,7 @@ def test_a_result_that_arrived_during_a_clean_up_keeps_its_place_after_a_retry(s
 
     calls = []
     agents.failing.add("buggy")
-    assert "a bug" in scene.run(lead, agent=True)
+    assert "a bug" in scene.run(lead)
     agents.failing.clear()
     caplog.clear()
     scene.job.retry()
@@ -83,7 +83,7 @@ def test_a_retry_that_reopens_a_failure_says_why_it_misses_the_undo_step(scene, 
             raise
 
     agents.failing.add("buggy")
-    assert "a bug" in scene.run(lead, agent=True, **STUCK)
+    assert "a bug" in scene.run(lead, **STUCK)
     agents.failing.clear()
     scene.job.retry()
     assert re.search("The retry has reopened that failure.* If the job has undone earlier steps", scene.finish())
@@ -102,7 +102,7 @@ def test_a_race_keeps_its_winner_if_another_branch_waits_for_one_of_its_jobs(sce
         await asyncio.wait([watcher, *calls])
         await runstate.areceive("ok")
 
-    scene.restart(lead, approve=True, agent=True)
+    scene.restart(lead, approve=True)
     assert scene.effects[0] == scene.effects[2]
 
 
@@ -113,7 +113,7 @@ def test_a_replay_without_branches_can_read_results_in_another_order(scene, agen
         await runstate.areceive("ok")
         return drafts
 
-    assert scene.restart(lead, approve=True, agent=True) == ["a", "b"]
+    assert scene.restart(lead, approve=True) == ["a", "b"]
     assert not caplog.messages
 
 
@@ -125,7 +125,7 @@ def test_a_replay_gets_the_error_of_a_wait_again(scene, agents):
             await scene.act("send again")
         return await runstate.areceive("ok")
 
-    assert scene.restart(lead, approve=True, agent=True) is True
+    assert scene.restart(lead, approve=True) is True
     assert scene.effects == ["send again", "|"]
 
 
@@ -138,7 +138,7 @@ def test_a_new_reply_does_not_wait_for_the_result_that_followed_the_discarded_on
             raise ValueError("a bad choice")
         return draft
 
-    assert scene.run(lead, agent=True) == "b"
+    assert scene.run(lead) == "b"
     assert "did not repeat" not in caplog.text
 
 
@@ -148,7 +148,7 @@ def test_a_replay_that_omits_a_parallel_result_diverges(scene, agents):
         await asyncio.gather(*[job.aresult()] if not scene.again else [])
         return await runstate.areceive("ok")
 
-    assert "did not repeat the wait for job" in scene.restart(lead, approve=True, agent=True, **STUCK)
+    assert "did not repeat the wait for job" in scene.restart(lead, approve=True, **STUCK)
 
 
 @pytest.mark.parametrize("has_own_timer", [False, True])
@@ -168,23 +168,8 @@ def test_a_polling_loop_costs_one_note_and_replays_quickly(scene, agents, has_ow
         scene.effects.append(len(ROUTINE.get().execution.store.history.records_with("misses")))
         return [draft, await runstate.areceive("ok")]
 
-    assert scene.restart(lead, approve=True, agent=True) == ["slow", True]
+    assert scene.restart(lead, approve=True) == ["slow", True]
     assert scene.effects == [1, "|", 1]
-
-
-def test_a_plain_queue_warns_of_a_race_that_its_history_may_not_show(scene, agents, caplog):
-    async def lead():
-        jobs = [await agents.queue.asend(name) for name in ("slow", "fast")]
-        if not scene.again:
-            await scene.work("other", 0)
-            scene.again = True
-            raise runstate.RetryLater(0)
-        await asyncio.wait([asyncio.ensure_future(job.aresult()) for job in jobs], return_when="FIRST_COMPLETED")
-        agents.released.add("slow")
-        await scene.work("other", 0)
-
-    scene.run(lead)
-    assert "may not show which came first" in caplog.text
 
 
 @pytest.mark.slow
@@ -199,7 +184,7 @@ def test_a_lead_with_a_thousand_sub_agents_fits_its_history(scene):
         return number
 
     writers = scene.client.queue(f"{scene.name} writers", write, concurrency=100)
-    scene.start(lead, agent=True)
+    scene.start(lead)
     with serving(scene.client):
         wait_for(lambda: scene.effects and scene.job.status().state == "delayed")
         scene.job.send("ok", True)

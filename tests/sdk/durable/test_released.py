@@ -12,33 +12,29 @@ from chaos.harness.builds import ROOT
 from runstate.llm.formats import FORMATS
 from runstate.llm.requests import api_of
 
-pytest.register_assert_rewrite("tests.sdk.durable.released.archives")
+pytest.register_assert_rewrite("tests.sdk.durable.released.archives", "tests.sdk.durable.released.imports")
 
-from tests.sdk.durable.released import archives  # noqa: E402
+from tests.sdk.durable.released import archives, imports  # noqa: E402
 from tests.sdk.durable.released.calls import model_calls  # noqa: E402
 
 BEFORE_DURABLE_JOBS = {"0.1.0"}
-SUPERSEDED = {"0.3.0"}  # a further archive of the same release has all their scenarios
-ARCHIVES = [pytest.param(name, marks=pytest.mark.slow if name in SUPERSEDED else ()) for name in archives.releases()]
+*OLDER, NEWEST = archives.releases()
+ARCHIVES = [*(pytest.param(name, marks=pytest.mark.slow) for name in OLDER), NEWEST]
+# Formats 1 to 4. The archive of 0.6.0 has unfinished failure hooks, which an export refuses.
+EXPORTED = ["0.2.0", "0.3.0-2", "0.4.0", "0.5.0"]
 
-
-# By file of 0.4.0: the call that defines every queue, and what defines the durable ones with `agent` instead.
-TO_AGENT = {
-    "scenario.py": ("client.queue(", '(client.agent if options.pop("durable", False) else client.queue)('),
-    "scenario.mjs": (
-        "return client.queue(",
-        "const verb = options.durable ? 'agent' : 'queue'; delete options.durable; return client[verb](",
-    ),
-}
+# By file of 0.4.0: the call that defines every queue, and what makes the durable ones agents with a stream.
 TO_STREAMING = {
     "scenario.py": (
         "return lambda function: client.queue(",
         'options["stream"] = options.pop("durable", False); '
         'return lambda function: (client.agent if options["stream"] else client.queue)(',
     ),
-    "scenario.mjs": ("return client.queue(", f"options.stream = options.durable; {TO_AGENT['scenario.mjs'][1]}"),
+    "scenario.mjs": (
+        "return client.queue(",
+        "options.stream = options.durable; delete options.durable; return client[options.stream ? 'agent' : 'queue'](",
+    ),
 }
-ONE_FAST_WORKER = [pytest.param(name, marks=() if "async" in name else pytest.mark.slow) for name in archives.WORKERS]
 
 
 @pytest.fixture(params=archives.WORKERS)
@@ -48,25 +44,32 @@ def worker(request):
     return request.param
 
 
+def extract(version, worker, folder):
+    """Unpack an archive, and return what it has stored about a worker."""
+    with zipfile.ZipFile(archives.releases()[version]) as archive:
+        archive.extractall(folder)
+    return json.loads((folder / f"{worker}.json").read_text())
+
+
 @pytest.mark.parametrize("version", ARCHIVES)
 def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
-    with zipfile.ZipFile(archives.releases()[version]) as archive:
-        archive.extractall(tmp_path)
-    stored = json.loads((tmp_path / f"{worker}.json").read_text())
+    stored = extract(version, worker, tmp_path)
     archives.check(stored, archives.resume(tmp_path, worker, stored))
 
 
-@pytest.mark.parametrize("worker", ONE_FAST_WORKER, indirect=True)
-@pytest.mark.parametrize(
-    "edits", [pytest.param(TO_AGENT, id="plain"), pytest.param(TO_STREAMING, id="streaming", marks=pytest.mark.slow)]
-)
-def test_resumes_the_jobs_of_a_release_after_their_queues_become_agents(worker, edits, tmp_path):
-    with zipfile.ZipFile(archives.releases()["0.4.0"]) as archive:
-        archive.extractall(tmp_path)
-    for name, (plain, agent) in edits.items():
+@pytest.mark.slow
+@pytest.mark.parametrize("version", EXPORTED)
+def test_resumes_the_jobs_of_a_release_after_an_import(version, worker, tmp_path):
+    stored = extract(version, worker, tmp_path)
+    imports.check(stored, imports.resume(tmp_path, worker, stored))
+
+
+@pytest.mark.slow
+def test_resumes_the_jobs_of_a_release_after_their_queues_get_streams(worker, tmp_path):
+    stored = extract("0.4.0", worker, tmp_path)
+    for name, (plain, streaming) in TO_STREAMING.items():
         before, after = (tmp_path / name).read_text().split(plain)
-        (tmp_path / name).write_text(before + agent + after)
-    stored = json.loads((tmp_path / f"{worker}.json").read_text())
+        (tmp_path / name).write_text(before + streaming + after)
     archives.check(stored, archives.resume(tmp_path, worker, stored))
 
 

@@ -1,4 +1,4 @@
-"""A routine that raises after a timeout may be polling. All restarts that the SDK decides are limited."""
+"""An error keeps the timeouts that a step has followed. All restarts that the SDK decides are limited."""
 
 import asyncio
 from contextlib import suppress
@@ -34,23 +34,6 @@ def test_a_lead_that_raises_after_parallel_calls_starts_once_for_each_attempt(sc
 
     assert "too short" in scene.run(lead, attempts=3)
     assert scene.effects == ["start"] * 3
-
-
-@pytest.mark.parametrize("error", [RetryLater(0), OSError("no video")], ids=["postpones", "fails"])
-def test_a_step_can_poll_for_a_result_that_its_caller_has_gone_without(scene, agents, error):
-    async def lead():
-        video = await look(await agents.queue.asend("slow"))
-
-        async def deliver():
-            if video is None:
-                agents.released.add("slow")
-                await until(lambda: agents.has_ended("slow"))
-                raise error
-            return f"delivered {video}"
-
-        return await step(deliver)()
-
-    assert scene.run(lead, attempts=2) == "delivered slow"
 
 
 @pytest.mark.parametrize("writer", ["succeeds", "fails", "never ends"])
@@ -98,8 +81,10 @@ def test_the_failure_of_another_job_keeps_a_timeout(scene, agents):
         return await agents.queue("review")
 
     agents.failing.add("review")
-    assert "a bug" in scene.run(lead, attempts=3)
-    assert scene.effects == [None] * 3
+    assert "a bug" in scene.run(lead)
+    scene.job.retry()
+    assert "a bug" in scene.finish()
+    assert scene.effects == [None] * 2
 
 
 def restart_after_error(routine, error):

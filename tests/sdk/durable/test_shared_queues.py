@@ -62,7 +62,7 @@ def test_each_job_gets_its_own_model_call_and_question_from_a_shared_task(scene,
         draft = await acall_through(runtime.put, lambda: scene.ask(customer))
         return await acall_through(runtime.put, lambda: runstate.aask(draft))
 
-    queue = define(scene.client, scene.name, answer, agent=True, stream=True)
+    queue = define(scene.client, scene.name, answer, stream=True)
     jobs = [queue.send(customer) for customer in CUSTOMERS]
     with serving(scene.client):
         for customer, job in zip(CUSTOMERS, jobs, strict=True):
@@ -80,7 +80,7 @@ def test_a_job_that_pauses_in_a_shared_pool_frees_its_thread(scene, caplog):
         def answer(customer):
             return call_through(pool.submit, lambda: runstate.ask(customer))
 
-        queue = define(scene.client, scene.name, answer, agent=True)
+        queue = define(scene.client, scene.name, answer)
         jobs = [queue.send(customer) for customer in CUSTOMERS]
         with serving(scene.client):
             for [question] in [wait_for(job.questions) for job in jobs]:
@@ -127,7 +127,7 @@ def test_a_call_that_pauses_gives_its_slot_to_a_parallel_step(scene):
     async def program():
         await asyncio.gather(acall_through(runtime.put, lambda: runstate.aask("Refund?")), draft())
 
-    scene.start(program, agent=True)
+    scene.start(program)
     scene.pause()
     assert scene.paid == [1, 0]
 
@@ -202,7 +202,7 @@ def test_a_model_call_of_a_task_that_has_outlived_its_job_is_reported_unless_tha
         if ending == "pause":
             await runstate.aask("Refund?")
 
-    scene.start(program, agent=True)
+    scene.start(program)
     with serving(scene.client):
         wait_for(lambda: scene.job.status().state in ("succeeded", "delayed", "failed"))
         has_ended.set()
@@ -235,7 +235,7 @@ def test_an_agent_fails_for_good_if_its_own_work_cannot_wait(scene, verb, place)
             tools[place]()
         step(scene.effects.append, name="reply")("refunded")
 
-    scene.job = define(scene.client, scene.name, solve, agent=True).send("order-17")
+    scene.job = define(scene.client, scene.name, solve).send("order-17")
     remedy = "Make that function a step" if place == "once" else "pass thread_pools=True"
     failure = scene.finish()
     assert (f"{verb} was called in a" in failure, remedy in failure, scene.effects) == (True, True, ["attempt"])
@@ -257,7 +257,7 @@ def test_a_shared_pool_blames_no_agent_for_the_work_of_another_caller(scene, cap
             pool.submit(has_used_pool.set)
             return was_refused.wait(HANG_SECONDS)
 
-        job = define(scene.client, scene.name, solve, agent=True).send("order-17")
+        job = define(scene.client, scene.name, solve).send("order-17")
         with serving(scene.client):
             assert has_used_pool.wait(HANG_SECONDS)
             assert isinstance(pool.submit(WAITS["ask"]).exception(), ConfigError)
@@ -285,5 +285,5 @@ def test_a_call_in_a_task_without_a_job_is_reported_unless_it_is_meant_for_a_run
         await runtime.run_tool(tool)
         runtime._worker.cancel()
 
-    assert scene.run(program, agent=True) is None
+    assert scene.run(program) is None
     assert (warning in caplog.text, len(caplog.records)) == (True, 1)

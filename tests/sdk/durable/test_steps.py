@@ -18,7 +18,6 @@ from runstate._operations.consuming import refusals
 from runstate._operations.durable.history import store
 from runstate._operations.job_context import JOB
 from runstate._session.session import Space
-from runstate.testing import server
 from tests.sdk.durable.scene import PATIENT, until, wait_for
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -176,23 +175,13 @@ def test_an_error_that_the_queue_lists_stays_final_without_its_class(client, nam
     assert (caught.value.attempts, scans) == (1, [1])
 
 
-@pytest.mark.parametrize(
-    ("first_format", "keys"),
-    [
-        (2, ["restored/1-85692d4a", "restored/2-c570e8cd"]),
-        (3, ["823ae45a9827ff2881f043/1-85692d4a", "823ae45a9827ff2881f043/2-6838ada1"]),
-    ],
-)
-def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(
-    client, name, monkeypatch, first_format, keys
-):
+def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(client, name, monkeypatch):
     """Jobs with one history ID stand for a job before and after a restore."""
     load = store.Store.load
 
     async def load_restored(self):
         await load(self)
         self.id = "restored"
-        self.first_format = first_format
 
     monkeypatch.setattr(store.Store, "load", load_restored)
     transfer = step(lambda: runstate.context().key, name="transfer")
@@ -200,7 +189,7 @@ def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(
     queue = client.queue(name, lambda order: pay(order["amount"]), durable=True)
     with serving(client):
         first, same, other = (queue({"amount": amount, "n": n}) for n, amount in enumerate([12, 12, 40]))
-    assert first == same == keys
+    assert first == same == ["823ae45a9827ff2881f043/1-85692d4a", "823ae45a9827ff2881f043/2-6838ada1"]
     assert set(first).isdisjoint(other)
 
 
@@ -633,11 +622,6 @@ def test_a_worker_without_durable_leaves_a_job_with_a_history_alone(client, name
     job.send("ok", True)
     assert finish(client, client.queue(name, lambda n: n).send(2)) == 2
     assert job.status().state == "waiting"
-
-
-def test_durable_needs_feature_level_4():
-    with server(feature_level=3) as old, pytest.raises(ConfigError, match=r"durable=True .* needs feature level 4"):
-        old.client().serve(queues=[old.client().queue("a", len, durable=True)])
 
 
 def test_a_resumed_job_reads_once_and_survives_lost_responses(shared_space, name):

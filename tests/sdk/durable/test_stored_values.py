@@ -4,22 +4,18 @@ import asyncio
 import base64
 import math
 import os
-import subprocess
-import sys
 from collections import Counter
 
 import pytest
 
 import runstate
 import runstate.testing
-from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ResultTooLargeError, Runstate, step
 from runstate._operations.durable.history import store
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_sync
 from runstate._values import payloads
-from tests.earlier_build import baseline_tree
 from tests.sdk.durable.scene import STUCK, Scene, define, until, wait_for
 from tests.sdk.support.workers import serving
 from tests.sdk.verbs.conftest import options
@@ -80,25 +76,20 @@ async def fetch_and_wait():
 @pytest.mark.slow
 def test_an_agent_takes_ten_screenshots_of_2_mb(client, name, tmp_path):
     screenshot = step(lambda number: base64.b64encode(os.urandom(1_500_000)).decode(), name="screenshot")
-    queue = define(client, name, lambda count: sum(len(screenshot(number)) for number in range(count)), agent=True)
+    queue = define(client, name, lambda count: sum(len(screenshot(number)) for number in range(count)))
     with serving(client, check_replay=True):
         assert queue.send(10).result(HANG_SECONDS) == 20_000_000
     assert len(list(tmp_path.iterdir())) == 10
 
 
-@pytest.mark.parametrize(("agent", "extra", "objects"), [(True, "", 0), (True, "x", 1), (False, "x", 0)])
-def test_only_an_agent_stores_a_result_and_only_above_64_kib(scene, tmp_path, agent, extra, objects):
+@pytest.mark.parametrize(("extra", "objects"), [("", 0), ("x", 1)])
+def test_a_result_is_stored_only_above_64_kib(scene, tmp_path, extra, objects):
     text = "é" * 32_767 + extra
 
     async def program():
-        await runstate.areceive("ok")
         return await fetch(text) == text
 
-    scene.start(program, agent=agent)
-    scene.pause()
-    scene.deploy(program, agent=not agent)  # the history decides
-    scene.job.send("ok", True)
-    assert (scene.finish(), len(list(tmp_path.iterdir()))) == (True, objects)
+    assert (scene.run(program), len(list(tmp_path.iterdir()))) == (True, objects)
 
 
 def test_every_wait_gets_a_large_message_and_steps_shows_it(client, name):
@@ -154,7 +145,7 @@ def test_an_agent_waits_through_an_outage_at_every_use_and_replays_without_the_s
         await runstate.areceive("ok")
         return results == [LARGE, None, LARGE + "?", LARGE + "!", [LARGE + ".!"]]
 
-    scene.start(program, agent=True, attempts=1, pause_after=None)
+    scene.start(program, attempts=1, pause_after=None)
     scene.pause()
     assert outage["failed"] == 10
     outage["left"] = 2
@@ -178,7 +169,7 @@ def test_a_slow_read_does_not_reorder_parallel_branches(scene, outage):
         await runstate.areceive("ok")
         return order
 
-    scene.start(program, agent=True)
+    scene.start(program)
     scene.pause()
     outage["left"] = 5
     scene.job.send("ok", True)
@@ -202,7 +193,7 @@ def test_a_job_does_not_sleep_through_a_value_whose_read_outlasts_a_pause(scene,
         ROUTINE.get().execution.end.closed.add_callback(lambda: outage.pop("left", None))
         await asyncio.gather(read(), wait())
 
-    scene.start(program, agent=True, pause_after=None, **STUCK)
+    scene.start(program, pause_after=None, **STUCK)
     scene.job.send("chat", LARGE)
     outage["left"] = math.inf
     with serving(scene.client):
@@ -210,7 +201,7 @@ def test_a_job_does_not_sleep_through_a_value_whose_read_outlasts_a_pause(scene,
 
 
 def test_a_missing_object_fails_the_job_and_a_retry_resumes_after_its_restore(scene, tmp_path):
-    scene.start(fetch_and_wait, agent=True)
+    scene.start(fetch_and_wait)
     scene.pause()
     assert scene.job.steps(content=True)[1].content.result == LARGE
     assert scene.client.check_replay(progress=False).passed == 1
@@ -234,7 +225,7 @@ def test_a_replay_does_not_read_the_results_inside_a_finished_step(scene, tmp_pa
     async def program():
         return await measure() + await runstate.areceive("ok")
 
-    scene.start(program, agent=True)
+    scene.start(program)
     scene.pause()
     next(tmp_path.iterdir()).unlink()
     scene.job.send("ok", 1)
@@ -258,42 +249,9 @@ def test_error_of_a_large_message_names_the_payload_store(storeless):
         storeless.job.send("ok", {payloads.MESSAGE_MARKER: DIGEST})
 
 
-@pytest.mark.parametrize(("agent", "size"), [(True, 70_000), (False, 70_000), (False, 30_000)])
-def test_a_full_history_names_the_store_where_it_would_help(storeless, monkeypatch, agent, size):
+@pytest.mark.parametrize("size", [70_000, 30_000])
+def test_a_full_history_names_the_store_where_it_would_help(storeless, monkeypatch, size):
     monkeypatch.setattr(store, "BYTES_MAX", 10_000)
-    failure = storeless.run(lambda: fetch(os.urandom(size // 2).hex()), agent=agent)
+    failure = storeless.run(lambda: fetch(os.urandom(size // 2).hex()))
     assert "history is full" in failure
     assert ("RUNSTATE_PAYLOAD_STORE" in failure) == (size > 65_536)
-    assert ("`runstate.agent`" in failure) == (size > 65_536 and not agent)
-
-
-def test_a_large_message_needs_feature_level_7(tmp_path):
-    with runstate.testing.server(feature_level=6) as server:
-        job = server.client(payload_store=tmp_path).queue("chats").send(1)
-        with pytest.raises(ConfigError, match=r"a message over 64 KiB .*level 7"):
-            job.send("chat", LARGE)
-
-
-RELEASED_WORKER = """
-import threading, runstate
-chats = runstate.queue("chats", lambda _: len(runstate.receive("chat")), durable=True, attempts=1)
-threading.Thread(target=runstate.serve, daemon=True).start()
-try:
-    print(chats(1))
-except runstate.TaskFailedError as error:
-    print(error)
-"""
-
-
-@pytest.mark.slow
-def test_a_released_worker_fails_instead_of_receiving_a_reference(tmp_path):
-    with runstate.testing.server() as server:
-        client = server.client(payload_store=tmp_path, run="chat")
-        job = define(client, "chats", lambda _: len(runstate.receive("chat")), attempts=1).send(1)
-        job.send("chat", LARGE)
-        released = {"PYTHONPATH": str(baseline_tree(6) / "sdk"), "RUNSTATE_RUN": "chat"}
-        environ = {**tree_environ(), **server.environ(), **released}
-        printed = subprocess.check_output([sys.executable, "-c", RELEASED_WORKER], env=environ, text=True)
-        assert "upgrade this worker" in printed
-        with serving(client):
-            assert job.retry().result(HANG_SECONDS) == len(LARGE)

@@ -20,8 +20,7 @@ def run_tool(tool, **arguments):
             return f"error: {error}"
 
 
-@pytest.mark.parametrize("agent", [False, True], ids=["queue", "agent"])
-def test_a_tool_in_a_frameworks_pool_waits_and_is_not_repeated_after_a_failure(scene, agent):
+def test_a_tool_in_a_frameworks_pool_waits_and_is_not_repeated_after_a_failure(scene):
     @step
     def notify(order):
         scene.effects.append("email")
@@ -38,17 +37,16 @@ def test_a_tool_in_a_frameworks_pool_waits_and_is_not_repeated_after_a_failure(s
             raise ConnectionError("the ticket system is down")
         return replies
 
-    scene.job = define(scene.client, scene.name, solve, agent=agent, thread_pools=True).send("order-17")
+    scene.job = define(scene.client, scene.name, solve, thread_pools=True).send("order-17")
     scene.pause()
     scene.job.send("approval", 12)
     assert scene.finish() == ["sent", "refunded"]
     assert scene.effects == ["email", "refund 12"]
 
 
-@pytest.mark.parametrize("agent", [False, True], ids=["queue", "agent"])
-def test_the_option_of_one_queue_leaves_the_jobs_of_another_alone(scene, agent):
+def test_the_option_of_one_queue_leaves_the_jobs_of_another_alone(scene):
     scene.client.queue(f"{scene.name} other", durable=True, thread_pools=True)
-    scene.job = define(scene.client, scene.name, lambda _: run_tool(runstate.context), agent=agent).send("order-17")
+    scene.job = define(scene.client, scene.name, lambda _: run_tool(runstate.context)).send("order-17")
     assert scene.finish() is None
 
 

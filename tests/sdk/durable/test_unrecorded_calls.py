@@ -10,6 +10,7 @@ from runstate import ConfigError, areceive, step
 from runstate._runtime.checking import is_checking
 from runstate.llm import Meter
 from runstate.llm.adapters import instrument
+from tests.sdk.durable.old_histories import OldHistory
 from tests.sdk.durable.scene import STUCK, wait_for
 from tests.sdk.durable.test_first_run import warned as warned
 from tests.sdk.support.workers import serving
@@ -27,16 +28,21 @@ def meter(scene, monkeypatch):
     made.uninstrument()
 
 
-def park(scene, **options):
+def park(scene, first_format=None):
     """Start a job that posts to another service's `/messages`, calls a model and acts on its reply."""
     chat = httpx2.AsyncClient(transport=httpx2.MockTransport(lambda _: httpx2.Response(204)))
 
     async def program():
+        await scene.act("begin")
         await chat.post("http://chat.test/channels/17/messages", json={"content": "Working on it."})
         await scene.act(await scene.ask("draft"))
         return await areceive("ok")
 
-    scene.start(program, **STUCK, **options)
+    scene.start(program, **STUCK)
+    if first_format is not None:
+        old = OldHistory(scene, first_format)
+        old.step("act", None, note="begin")
+        old.store()
     scene.pause()
     scene.job.send("ok", True)
 
@@ -89,13 +95,15 @@ def test_a_check_refuses_a_model_call_through_another_library(scene, meter):
     assert "model call to provider.test that no meter records" in problem.cause
 
 
-@pytest.mark.parametrize("agent", [False, True])
-def test_only_an_agent_records_a_call_to_a_further_server(scene, meter, warned, monkeypatch, agent):
+@pytest.mark.parametrize(("first_format", "is_recorded"), [(3, False), (4, True)])
+def test_a_call_to_a_further_server_is_recorded_unless_the_history_lacks_such_calls(
+    scene, meter, warned, monkeypatch, first_format, is_recorded
+):
     monkeypatch.setenv("ANTHROPIC_FOUNDRY_BASE_URL", "http://provider.test")
     meter.instrument()
-    park(scene, agent=agent)
-    assert [each.kind for each in scene.job.steps()].count("model") == agent
-    assert sum("or pass its server's URL to instrument()" in text for text in warned()) == (not agent)
+    park(scene, first_format)
+    assert [each.kind for each in scene.job.steps()].count("model") == is_recorded
+    assert sum("or pass its server's URL to instrument()" in text for text in warned()) == (not is_recorded)
 
 
 @pytest.mark.parametrize("work", ["no call", "a call", "a sub-agent"])

@@ -1,4 +1,4 @@
-"""Durable jobs pass between workers of a released SDK and of this tree, as in a rolling upgrade or its rollback.
+"""Durable jobs pass between workers of the previous release and of this tree, as in a rolling upgrade or its rollback.
 
 Old and new workers take turns, each on another day, and serve all jobs together. An order has four parts, with a wait
 after each but the last, and is named after the SDKs that its parts are offered to:
@@ -8,10 +8,7 @@ after each but the last, and is named after the SDKs that its parts are offered 
 3. Still in `pay`: a fallback.
 4. A step in `pay`.
 
-A history that a new worker begins has format 3, which old workers skip. One that 0.2.0 began also gets that format if a
-new worker runs the second part, which starts steps. One that 0.3.0 began keeps its format.
-
-Beside 0.5.0, the orders are an agent's. Its new histories have format 5, and one that 0.5.0 began keeps its format.
+Once a new worker has run a part, the history has a format that old workers skip.
 """
 
 import json
@@ -33,7 +30,7 @@ from tests.typescript.peers import NODE_PROGRAMS, Peer
 
 pytestmark = pytest.mark.slow
 
-LEVELS = {"0.2.0": 4, "0.3.0": 5, "0.5.0": 7}  # whose baselines have these SDKs
+OLD_LEVEL = 8  # whose baseline has the SDKs of 0.6.0
 ORDERS = {"-".join(sdks): sdks for sdks in product(("old", "new"), repeat=4)}
 EFFECTS = [
     *("triage by gpt-4o", "triage by gpt-4o-mini", "plan by gpt-4o-mini"),
@@ -43,19 +40,19 @@ EFFECTS = [
 ]
 
 
-def python_workers(_, level):
+def python_workers(_):
     """Return the command and the environment of each SDK's worker."""
     command = [sys.executable, str(ROOT / "tests/sdk/programs/upgrade_worker.py")]
-    trees = {"old": baseline_tree(level), "new": ROOT}
+    trees = {"old": baseline_tree(OLD_LEVEL), "new": ROOT}
     return {sdk: (command, {"PYTHONPATH": str(tree / "sdk")}) for sdk, tree in trees.items()}
 
 
-def node_workers(folder, level):
+def node_workers(folder):
     if problem := node_sdk.node_problem():
         pytest.skip(f"the TypeScript SDK is not tested: {problem}")
     node_sdk.ensure_built()
     # In a package, its own name refers to itself. So a copy of the program in the old package imports that.
-    old = shutil.copytree(baseline_tree(level) / "sdk/typescript", folder / "old")
+    old = shutil.copytree(baseline_tree(OLD_LEVEL) / "sdk/typescript", folder / "old")
     build_without_type_check(old)
     for name in ("upgrade-worker.js", "output.js"):
         shutil.copy(NODE_PROGRAMS / name, old)
@@ -84,8 +81,7 @@ class Upgrade:
         skipped: The state of an order after each old worker that should have skipped it.
     """
 
-    def __init__(self, server, workers, folder, release):
-        self.release = release
+    def __init__(self, server, workers, folder):
         self.jobs, self.first_ids, self.skipped = {}, {}, defaultdict(list)
         self._server, self._workers, self._folder = server, workers, folder
         client = server.client(run="upgrade")
@@ -115,8 +111,7 @@ class Upgrade:
 
     def needs_new_worker(self, order, part):
         """Return whether old workers skip an order's history when this part, counted from 0, is due."""
-        raising_parts = 2 if self.release == "0.2.0" else 1
-        return "new" in ORDERS[order][: min(part, raising_parts)]
+        return "new" in ORDERS[order][:part]
 
     def reported(self, kind, job):
         return [each["value"] for peer in self._peers for each in peer.reports(kind) if each["job"] == job]
@@ -130,7 +125,7 @@ class Upgrade:
     def _worker(self, sdk):
         (command, environ), day = self._workers[sdk], len(self._peers) + 1
         environ = tree_environ() | self._server.environ() | environ
-        environ |= {"RUNSTATE_RUN": "upgrade", "SDK": sdk, "RELEASE": self.release, "TODAY": f"2027-01-0{day}"}
+        environ |= {"RUNSTATE_RUN": "upgrade", "SDK": sdk, "TODAY": f"2027-01-0{day}"}
         with closing(Peer(sdk, command, self._folder / f"{day}-{sdk}.log", environ=environ)) as peer:
             self._peers.append(peer)
             yield
@@ -186,17 +181,12 @@ class Upgrade:
             eventually(is_at_rest, what=lambda n=name: f"{n} on {peer.log_tail()}")
 
 
-@pytest.fixture(scope="module", params=LEVELS)
-def release(request):
-    return request.param
-
-
 @pytest.fixture(scope="module", params=[python_workers, node_workers], ids=["python", "typescript"])
-def upgrade(request, release, tmp_path_factory):
+def upgrade(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("upgrade")
-    workers = request.param(folder, LEVELS[release])
+    workers = request.param(folder)
     with runstate.testing.server() as server:
-        played = Upgrade(server, workers, folder, release)
+        played = Upgrade(server, workers, folder)
         played.play()
         yield played
 
@@ -214,9 +204,8 @@ def test_step_keeps_its_key_whichever_worker_began_it(upgrade):
     assert len({seen[0] for seen in keys.values()}) == len(ORDERS)
 
 
-def test_key_has_at_most_39_characters_in_a_history_of_a_later_format(upgrade):
-    orders = [order for order in ORDERS if upgrade.needs_new_worker(order, 2)]
-    assert max(len(upgrade.reported("key", order)[0]) for order in orders) <= 39
+def test_key_has_at_most_39_characters(upgrade):
+    assert max(len(upgrade.reported("key", order)[0]) for order in ORDERS) <= 39
 
 
 def test_old_worker_resumes_a_history_unless_it_has_a_later_format(upgrade):
@@ -229,6 +218,6 @@ def test_old_worker_resumes_a_history_unless_it_has_a_later_format(upgrade):
 @pytest.mark.parametrize("name", ["first generation", "second generation"])
 def test_retried_job_keeps_the_id_that_it_saw_under_an_old_worker(upgrade, name):
     [emailed] = upgrade.reported("email", name)
-    assert (emailed == upgrade.first_ids[name]) == (name == "first generation" or upgrade.release != "0.2.0")
+    assert emailed == upgrade.first_ids[name]
     assert upgrade.result(name) == ["lead", "director", emailed]
     assert upgrade.reported("start", name) == ["old", "new", "new", "new"]

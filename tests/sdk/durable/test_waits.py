@@ -15,7 +15,6 @@ from runstate import ConfigError, RetryLater, areceive, areceive_any, step
 from runstate._operations.durable.engine import branches
 from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.state.routines import ROUTINE
-from runstate.testing import server
 from tests.sdk.durable.scene import until
 from tests.sdk.durable.test_steps import finish, pause, start
 
@@ -75,14 +74,6 @@ def test_receive_any_rejects_invalid_topics(scene, topics):
             await areceive_any(topics)
 
     assert scene.run(program) is None
-
-
-def test_receive_any_needs_feature_level_5(name):
-    with server(feature_level=4) as old:
-        client = old.client(run=name)
-        job = start(client, name, lambda _: runstate.receive_any(["a", "b"]), attempts=1)
-        with pytest.raises(runstate.TaskFailedError, match="receive_any needs feature level 5"):
-            finish(client, job)
 
 
 @pytest.mark.parametrize("cancels", [False, True])

@@ -1,4 +1,4 @@
-"""The worker of tests/sdk/durable/test_upgrade.py. Older SDKs run it too. upgrade-worker.js is the TypeScript version.
+"""The worker of tests/sdk/durable/test_upgrade.py. Both releases run it. upgrade-worker.js is the TypeScript version.
 
 It prints a JSON line for each start of a handler, each key that a step sees, and each effect or paid call.
 """
@@ -6,7 +6,6 @@ It prints a JSON line for each start of a handler, each key that a step sees, an
 import json
 import os
 import uuid
-from functools import partial
 
 import httpx2
 
@@ -14,7 +13,6 @@ import runstate
 
 SDK = os.environ["SDK"]
 TODAY = os.environ["TODAY"]
-define_orders = runstate.agent if os.environ["RELEASE"] == "0.5.0" else partial(runstate.queue, durable=True)
 
 
 def report(kind, job, value):
@@ -38,14 +36,13 @@ def provide(request):
 http = runstate.llm.Meter("llm", rpm=100_000).client(transport=httpx2.MockTransport(provide))
 
 
-def ask(job, topic, system=f"Today is {TODAY}.", model="gpt-4o-mini"):
-    messages = [{"role": "system", "content": system}, {"role": "user", "content": f"{job} {topic}"}]
+def ask(job, topic, model="gpt-4o-mini"):
+    messages = [{"role": "system", "content": f"Today is {TODAY}."}, {"role": "user", "content": f"{job} {topic}"}]
     return http.post("http://provider.test/v1/chat/completions", json={"model": model, "messages": messages})
 
 
 def ask_with_fallback(job, topic):
-    """SDK 0.2.0 cannot replay a fallback whose system prompt has changed, so this one has no date."""
-    replies = [ask(job, topic, "Be brief.", model) for model in ("gpt-4o", "gpt-4o-mini")]
+    replies = [ask(job, topic, model) for model in ("gpt-4o", "gpt-4o-mini")]
     assert [reply.status_code for reply in replies] == [503, 200]
     return [reply.json()["id"] for reply in replies]
 
@@ -70,7 +67,7 @@ def pay(job):
     return [*seen, act(job, "pay", seen)]
 
 
-@define_orders("orders", attempts=1, concurrency=4)
+@runstate.queue("orders", durable=True, attempts=1, concurrency=4)
 def order(job):
     report("start", job, SDK)
     seen = [*ask_with_fallback(job, "triage"), ask(job, "plan").json()["id"]]

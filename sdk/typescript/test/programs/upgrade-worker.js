@@ -1,4 +1,4 @@
-// The TypeScript version of tests/sdk/programs/upgrade_worker.py. Older SDKs run it too.
+// The TypeScript version of tests/sdk/programs/upgrade_worker.py. The old SDK runs it too.
 
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
@@ -6,7 +6,7 @@ import * as runstate from 'runstate-cluster-sdk';
 import { report } from './output.js';
 
 const { context, Meter, queue, receive, serve, step } = runstate;
-const { SDK } = process.env;
+const { SDK, TODAY } = process.env;
 
 /** Returns a value that no repetition would return. */
 function effect(job, name) {
@@ -24,9 +24,9 @@ async function provide(url, init) {
 
 const meter = new Meter('llm', { rpm: 100_000, fetch: provide });
 
-async function ask(job, topic, system = `Today is ${process.env.TODAY}.`, model = 'gpt-4o-mini') {
+async function ask(job, topic, model = 'gpt-4o-mini') {
   const messages = [
-    { role: 'system', content: system },
+    { role: 'system', content: `Today is ${TODAY}.` },
     { role: 'user', content: `${job} ${topic}` },
   ];
   const body = JSON.stringify({ model, messages });
@@ -36,9 +36,8 @@ async function ask(job, topic, system = `Today is ${process.env.TODAY}.`, model 
   return (await response.json()).id;
 }
 
-/** SDK 0.2.0 cannot replay a fallback whose system prompt has changed, so this one has no date. */
 async function askWithFallback(job, topic) {
-  return [await ask(job, topic, 'Be brief.', 'gpt-4o'), await ask(job, topic, 'Be brief.')];
+  return [await ask(job, topic, 'gpt-4o'), await ask(job, topic)];
 }
 
 const lookUp = queue('lookups', (job) => effect(job, 'lookup'), { concurrency: 4 });
@@ -72,7 +71,6 @@ async function approval(job) {
   return [await receive('approval'), await receive('approval'), context().jobId];
 }
 
-if (process.env.RELEASE === '0.5.0') runstate.agent('orders', order, { attempts: 1, concurrency: 4 });
-else queue('orders', order, { durable: true, attempts: 1, concurrency: 4 });
+queue('orders', order, { durable: true, attempts: 1, concurrency: 4 });
 queue('approvals', approval, { durable: true, attempts: 1 });
 await serve();

@@ -12,7 +12,7 @@ contains the programs too, so an edit to those in `python/` and `typescript/` af
 | `payloads/` | The payload store of all workers, from 0.5.0 on |
 | `commit` | The commit whose SDKs and server recorded them |
 
-A backup keeps every ID, as an upgrade does. An export does not, and the SDKs ignore the imported IDs of child jobs.
+A backup keeps every ID, as an upgrade does. An export does not, so `imports.py` does not compare all scenarios.
 
 A stored program cannot be repaired. A scenario must therefore resume even if a process is frozen for five seconds, and
 should not report the wording of the SDK's messages.

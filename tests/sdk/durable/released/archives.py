@@ -9,6 +9,7 @@ import subprocess
 import sys
 import zipfile
 from collections import deque
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from chaos.harness import node_sdk
@@ -62,7 +63,8 @@ def record(folder, worker):
     async def park():
         server = MemoryServer()
         space = {"RUNSTATE_SPACE_ID": server.space_id, "RUNSTATE_API_KEY": server.api_key}
-        report = await _run(server, space, folder, worker, "park")
+        async with serving(server):
+            report = await run(server, space, folder, worker, "park")
         (folder / f"{worker}.backup").write_bytes(b"".join(back_up_machine(server.replica.machine, NODE)))
         return {"space": space, "parked": report}
 
@@ -86,9 +88,8 @@ def resume(folder, worker, stored):
     """Finish a worker's parked jobs with this tree's SDK and server, and return its report."""
 
     async def finish():
-        server = _restore((folder / f"{worker}.backup").read_bytes())
-        server.replica.raise_level()
-        return await _run(server, stored["space"], folder, worker, "resume", stored["parked"]["jobs"])
+        async with serving(restore(folder, worker)) as server:
+            return await run(server, stored["space"], folder, worker, "resume", stored["parked"]["jobs"])
 
     return asyncio.run(finish())
 
@@ -124,9 +125,10 @@ class _BackupClocks(Clocks):
         return lease_ms, lease_ms + self._wall_offset_ms
 
 
-def _restore(backup):
+def restore(folder, worker):
+    """Return a server with the backup of a worker, at this tree's feature level."""
     server = MemoryServer()
-    reader = Reader(io.BytesIO(backup))
+    reader = Reader(io.BytesIO((folder / f"{worker}.backup").read_bytes()))
     loader = Loader()
     for name, data in reader:
         loader.add(name, data)
@@ -134,26 +136,33 @@ def _restore(backup):
     server.replica.machine.restore(reader.head.values, loader.store)
     server.replica.clocks = _BackupClocks(reader.head)
     server.advance(DOWNTIME_MS)
+    server.replica.raise_level()
     return server
 
 
-async def _run(server, space, folder, worker, phase, jobs=None):
+@asynccontextmanager
+async def serving(server):
+    await server.start()
+    try:
+        yield server
+    finally:
+        await server.stop()
+
+
+async def run(server, space, folder, worker, phase, jobs=None):
+    """Run a worker's program to its end, and return its report."""
     if worker == "typescript":
         node_sdk.prepare_project(folder)
     environ = tree_environ() | space | {"RUNSTATE_ENDPOINTS": server.url, "RUNSTATE_PROXY": "none"}
     environ["PYTHONPATH"] = str(ROOT / "sdk")
-    await server.start()
-    try:
-        done = await asyncio.to_thread(
-            subprocess.run,
-            [*WORKERS[worker], phase],
-            cwd=folder,
-            env=environ,
-            input=json.dumps(jobs).encode(),
-            stdout=subprocess.PIPE,
-            timeout=TIMEOUT_SECONDS,
-            check=True,
-        )
-    finally:
-        await server.stop()
+    done = await asyncio.to_thread(
+        subprocess.run,
+        [*WORKERS[worker], phase],
+        cwd=folder,
+        env=environ,
+        input=json.dumps(jobs).encode(),
+        stdout=subprocess.PIPE,
+        timeout=TIMEOUT_SECONDS,
+        check=True,
+    )
     return json.loads(done.stdout)
