@@ -14,10 +14,6 @@ The program is the input of a job, whose handler interprets it with tasks or thr
 (`generated-*.js` in `sdk/typescript/test/programs`). Each node maps a string to a string, so a lost or swapped result
 changes all that follows. The `oracle` computes the result and the effects without an SDK.
 
-A composition is always an agent. Of the other programs, every second runs under `runstate.agent`, and the others on
-plain durable queues. Only the former may raise after a timeout outside a step, or return after a model's outage. Only
-the latter may get a warning that names `agent`.
-
 Nothing forces the outcome of a race, a timeout or a gather. The handler notes each such *choice*, and the oracle
 accepts any legal one. But no replay may change a choice once a step or a wait has followed it.
 

@@ -80,6 +80,6 @@ class Answerer:
             agent = trace.agent_of(tag)
             trace.seen_before_answers[tag] = self._seen_notes.get(agent, 0)
             member = trace.members[agent]
-            is_cancelled = trace.is_agent and member.is_private and trace.retried.isdisjoint((*member.leads[1:], agent))
+            is_cancelled = member.is_private and trace.retried.isdisjoint((*member.leads[1:], agent))
             if is_cancelled and trace.is_discarded_question(tag):
                 yield f"{tag} has accepted an answer, although the retry from a step had discarded it"

@@ -149,8 +149,6 @@ def _check_errors(trace):
     """A later attempt would hide that one has failed."""
     for task in trace.tasks.values():
         error = task.get("lastError") if task["state"] != "CANCELLED" else None
-        if error and error.startswith("UnavailableError") and trace.had_outage and not trace.is_agent:
-            continue  # without a grace period, a request can time out in an outage just before the lease does
         if error and error.startswith("DivergedError") and "step 'build-" in error and trace.had_deploy:
             continue  # a job that had failed on it would be reported as such
         if error and "lease" not in error and not (trace.style.is_tree and re.search(TREE_ERRORS, error)):
@@ -177,7 +175,7 @@ def _check_repeats(trace, oracle):
         last_calls[call.tag] = call
         used.discard(call.tag)  # nothing has used the result of this run yet
         used.update(oracle.effects.get(call.tag, ()))
-        if trace.is_agent and call.kind in STEPS:
+        if call.kind in STEPS:
             final.update(oracle.effects.get(call.tag, ()))
 
 

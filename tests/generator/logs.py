@@ -4,7 +4,6 @@ import re
 
 from tests.generator.language.programs import walk_own
 from tests.generator.language.rules import is_step, kinds_in, may_leave_branches
-from tests.generator.language.trees import raises_by_default
 
 # The errors of a tree: an outage, a cap, a cancelled sub-agent, a swallowed model error, or a kill in the last attempt.
 # The log cuts off the first error of deeply nested gathers, but it has a line for each member's own error.
@@ -57,37 +56,11 @@ def check_log(log, traces=(), *, is_cut_off=False):
             yield f"the worker has not handled an error: {line}"
         if not line.startswith("runstate:"):
             continue
-        jobs = [(trace, task["label"]) for trace in traces for task in trace.tasks.values() if _is_about(line, task)]
-        if "`runstate.agent`" in line:
-            is_expected = any(not trace.is_agent and _is_due(line, trace.members[agent]) for trace, agent in jobs)
-        else:
-            is_expected = any(re.search(each, line) for each in expected)
-            is_expected |= any(_is_harmless(line, trace, trace.members[agent].agent) for trace, agent in jobs)
+        jobs = [(trace, task["label"]) for trace in traces for task in trace.tasks.values() if task["id"] in line]
+        is_expected = any(re.search(each, line) for each in expected)
+        is_expected |= any(_is_harmless(line, trace, trace.members[agent].agent) for trace, agent in jobs)
         if not is_expected:
             yield f"the worker warned: {line}"
-
-
-def _is_about(warning, task):
-    if "have no item in the result" in warning:  # it names no job, so it may be about any that has failed
-        return task["state"] in ("FAILED", "CANCELLED")
-    return task["id"] in warning
-
-
-def _is_due(warning, member):
-    """Return whether a job of a plain queue does what a warning recommends `runstate.agent` for."""
-    kinds = {node["kind"] for node in walk_own(member.agent)}
-    if "has closed a model's stream" in warning:
-        return not kinds.isdisjoint({"closed-stream", "cut-stream"})
-    if "may get an incomplete result" in warning:
-        return "down-model" in kinds
-    if "have no item in the result" in warning:
-        return "need" in member.caller and raises_by_default(member.caller)
-    if "may not show which came first" in warning:
-        return "race" in kinds or ("parallel" in kinds and not kinds.isdisjoint({"call", "child", "timeout"}))
-    # To the worker, a wait beside another branch looks like a lost race. A choice that really changes fails elsewhere.
-    if "that it had gone on without" in warning:
-        return {"parallel", "raise"} <= kinds and not kinds.isdisjoint({"call", "sub-agents"})
-    return False
 
 
 def _is_harmless(warning, trace, agent):
@@ -97,7 +70,7 @@ def _is_harmless(warning, trace, agent):
     if "has a message that it cannot receive" in warning:
         return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
     if "failed: UnavailableError" in warning:  # an agent outlasts an outage, unless it knows that it was cancelled
-        return not agent["is_agent"] or agent["id"] in trace.cancelled
+        return agent["queue"] == "impatient" or agent["id"] in trace.cancelled
     if "RetryLater after it had only replayed" in warning:  # two such nodes in a row look like polling
         return any(node.get("outage") == "later" for node in walk_own(agent))
     if "restarts and pays again from the call of model" in warning:  # its check was recorded, and the stream was not

@@ -226,10 +226,10 @@ class Operator:
         trace.discarded = {job["id"] for job in self._private_members() if self._is_cancelled_at_once(job)} & before
 
     def _is_cancelled_at_once(self, job):
-        """Only an agent's retry cancels. A sub-agent that runs or was retried directly can complete, with its own."""
+        """A sub-agent that runs or was retried directly can complete, with its own."""
         lineage = {job["label"], *self.trace.members[job["label"]].leads[1:]}
         running = {each["label"] for each in self._jobs if each["state"] == "RUNNING"}
-        return self.trace.is_agent and job["state"] == "PENDING" and lineage.isdisjoint(running | self.trace.retried)
+        return job["state"] == "PENDING" and lineage.isdisjoint(running | self.trace.retried)
 
     def abandon(self, worker):
         """End the program for good. Do not `check` it until the leases of `worker` have expired."""

@@ -22,8 +22,8 @@ def node(kind, node_id, *children, **options):
     return {"kind": kind, "id": node_id, "children": list(children), **options}
 
 
-def agent(agent_id, *children, is_agent=False):
-    return node("agent", agent_id, *children, queue="pausing", is_agent=is_agent, is_doomed=False, is_shared=False)
+def agent(agent_id, *children):
+    return node("agent", agent_id, *children, queue="pausing", is_doomed=False, is_shared=False)
 
 
 def trace_of(runs):
@@ -54,7 +54,7 @@ def test_effects_may_differ_only_by_repeating_lost_work(runs, problems):
 def test_a_kill_may_repeat_an_effect_if_only_its_discarded_run_was_used(is_used_again):
     search = "search.q4"
     answer = f"answer.{mix(search, 'error')}"
-    lead = agent("lead", node("failing-effect", "search"), node("flaky-model", "answer"), is_agent=True)
+    lead = agent("lead", node("failing-effect", "search"), node("flaky-model", "answer"))
     trace = Trace("q4", STYLES["trees"], lead, lost={("lead", 1)})
     trace.notes.append(Note("q4", "raised", answer, 1, 1, agent="lead"))
     for worker, start, has_answer in [(1, 1, True), (1, 2, is_used_again), (2, 1, True)]:
@@ -161,7 +161,7 @@ def test_a_cancelled_handler_that_starts_late_does_not_replace_the_one_of_its_re
 
 
 def test_a_retry_from_the_draft_repeats_what_follows_it_and_nothing_before():
-    program = agent("lead", node("effect", "load"), node("draft", "write"), is_agent=True)
+    program = agent("lead", node("effect", "load"), node("draft", "write"))
     trace = Trace("q4", STYLES["compositions"], program, edition=2, lost={("lead", 1)})
     first, second = (f"write.{mix('load.q4')}.{edition}" for edition in (1, 2))
     runs = [("load.q4", "a", 1, 1), (first, "b", 1, 1), (second, "c", 1, 2)]
@@ -176,10 +176,10 @@ def test_a_retry_from_the_draft_repeats_what_follows_it_and_nothing_before():
 RACE = node("race", "pick", agent("a"), agent("b"), then="leave", follow="wait")
 
 
-def tree_of(choice_node, notes=(), tasks=(), *, is_agent=False):
+def tree_of(choice_node, notes=(), tasks=()):
     """Return the trace of a lead with one node. A note has a kind, the number of its start, and a choice."""
     notes = [Note("q4", kind, "pick.q4", 1, start, choice, "lead") for kind, start, choice in notes]
-    lead = agent("lead", choice_node, is_agent=is_agent)
+    lead = agent("lead", choice_node)
     return Trace("q4", STYLES["trees"], lead, notes=notes, tasks=dict(enumerate(tasks)))
 
 
@@ -219,8 +219,10 @@ CAPPED = FAILED | {"cause": {"budget": "requests"}}
     ("options", "tasks", "legal", "illegal"),
     [
         ({}, [], ["a+b+c"], ["a+c", "b+a+c", "a+b+b+c", "late", "failed"]),
-        ({}, [FAILED], ["a+b+c", "a+c"], ["a+b", "failed"]),
-        ({}, [CAPPED], ["a+b+c", "failed"], ["a+c"]),
+        ({}, [FAILED], ["a+b+c", "failed"], ["a+c"]),
+        ({"needs_all": True}, [FAILED], ["a+b+c", "a+c"], ["a+b", "failed"]),
+        ({"accept": "plain"}, [FAILED], ["a+b+c", "a+c"], ["failed"]),
+        ({"needs_all": True}, [CAPPED], ["a+b+c", "failed"], ["a+c"]),
         ({"need": 2}, [], ["a+b", "a+c", "b+c"], ["a", "a+b+c", "failed"]),
         ({"need": 2, "rejected": ["c"]}, [FAILED], ["a+b", "failed"], ["a+c"]),
         ({"returns_errors": True}, [FAILED], ["a+b+c", "a+error+c"], ["a+c", "error+b+c"]),
@@ -234,25 +236,8 @@ def test_a_gather_may_return_only_what_its_options_and_failures_allow(options, t
         assert bool(oracle.problems) == (choice in illegal), choice
 
 
-@pytest.mark.parametrize(
-    ("options", "tasks", "legal", "illegal"),
-    [
-        ({}, [], ["a+b"], ["a", "failed"]),
-        ({}, [FAILED], ["a+b", "failed"], ["a"]),
-        ({"needs_all": True}, [FAILED], ["a+b", "a"], ["failed"]),
-        ({"accept": "plain"}, [FAILED], ["a+b", "a"], ["failed"]),
-    ],
-)
-def test_a_gather_of_agents_may_omit_a_failure_only_with_an_option(options, tasks, legal, illegal):
-    agents = [agent(name, is_agent=True) for name in "ab"]
-    gather = node("sub-agents", "pick", *agents, follow="wait", **PLAIN_GATHER | options)
-    for choice in legal + illegal:
-        oracle = tree_of(gather, [("followed", 1, choice)], tasks, is_agent=True).oracle()
-        assert bool(oracle.problems) == (choice in illegal), choice
-
-
 def test_a_failed_agent_may_not_repeat_a_model_call_that_a_step_has_used():
-    trace = tree_of(node("sequence", "both", node("model", "draft"), node("paid", "pay")), is_agent=True)
+    trace = tree_of(node("sequence", "both", node("model", "draft"), node("paid", "pay")))
     trace.notes.append(Note("q4", "raised", "lead", 1, 1, agent="lead"))
     pay = f"pay.{mix('draft.q4')}"
     draft, again = (Call("q4", "model", "draft.q4", None, 1, start, "lead") for start in (1, 2))
@@ -289,17 +274,6 @@ def test_only_a_lead_with_a_race_may_seem_to_have_left_a_wait():
     log = "runstate: job tsk_1 sleeps until its wait for 'other jobs' ends"
     assert list(check_log(log, [tree_of(RACE, tasks=[{"id": "tsk_1", "label": "lead"}])])) == []
     assert list(check_log(log, [tree_of(RACE, tasks=[{"id": "tsk_1", "label": "a"}])])) == [f"the worker warned: {log}"]
-
-
-@pytest.mark.parametrize(
-    ("kind", "warning"), [("cut-stream", "has closed a model's stream"), ("down-model", "may get an incomplete result")]
-)
-def test_a_worker_may_recommend_agent_only_to_a_plain_job_that_needs_it(kind, warning):
-    log = f"runstate: job tsk_1 {warning}. Define its queue with `runstate.agent`."
-    tasks = [{"id": "tsk_1", "label": "lead"}]
-    assert not list(check_log(log, [tree_of(node(kind, "ask"), tasks=tasks)]))
-    assert list(check_log(log, [tree_of(node("stream", "ask"), tasks=tasks)]))
-    assert list(check_log(log, [tree_of(node(kind, "ask"), tasks=tasks, is_agent=True)]))
 
 
 def test_a_worker_may_warn_only_of_the_failures_of_its_programs():

@@ -171,11 +171,7 @@ def run_programs(path):
 
 def covering_scenarios(mode):
     """Yield a few drawn programs that have all the shapes of the others."""
-    drawn = [
-        (style, draw_program(style, str(seed), mode, is_agent=seed % 2 == 0))
-        for style in STYLES
-        for seed in SEEDS[style]
-    ]
+    drawn = [(style, draw_program(style, str(seed), mode)) for style in STYLES for seed in SEEDS[style]]
     yield Scenario(mode, "agent(send(agent(raise_(outage='fatal')), retry()))")  # only a failure reaches `Job.retry`
     yield Scenario(mode, "agent(model())", ((1, "deploy"),))
     yield Scenario(mode, BOOKING)
@@ -189,7 +185,7 @@ def covering_scenarios(mode):
 
 def shapes_in(program):
     for node in walk(program):
-        kind = (node["kind"], node.get("is_agent"))
+        kind = node["kind"]
         yield kind
         for name, default in defaults_of(node["kind"]).items():
             value = node.get(name, default)

@@ -45,7 +45,7 @@ RULES = [
 
 @cache
 def drawn(style, mode):
-    return [draw_program(style, str(seed), mode, is_agent=seed % 2 == 0) for seed in SEEDS]
+    return [draw_program(style, str(seed), mode) for seed in SEEDS]
 
 
 @pytest.mark.parametrize("style", STYLES)

@@ -23,15 +23,15 @@ SETUP = {
 }
 
 
-def draw_program(style_name, seed, mode, *, is_agent):
-    """Return a program of a style for a kind of worker. A composition is always an agent."""
+def draw_program(style_name, seed, mode):
+    """Return a program of a style for a kind of worker."""
     style = STYLES[style_name]
     if style_name == "compositions":
         program = draw_composition(seed, mode)
     elif style.is_tree:
-        program = generate_tree(style, f"{seed}-{mode}", has_threads=mode == "threads", is_agent=is_agent)
+        program = generate_tree(style, f"{seed}-{mode}", has_threads=mode == "threads")
     else:
-        program = generate(style, seed, is_agent=is_agent)
+        program = generate(style, seed)
     add_streams(program, f"{seed}-{mode}")
     add_queues(program, f"{seed}-{mode}")
     return program
@@ -106,7 +106,6 @@ class Trace:
         retried: The agents that the operator or a handler has retried.
         lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
         stopped_by: The workers that were shut down.
-        had_outage: Whether a worker has been cut off from the cluster.
         builds: The build of each worker that has one.
         had_deploy: Whether a build has been replaced by one that cannot replay its jobs.
     """
@@ -127,7 +126,6 @@ class Trace:
     retried: set[str] = field(default_factory=set)
     lost: set[tuple[str, int]] = field(default_factory=set)
     stopped_by: set[int] = field(default_factory=set)
-    had_outage: bool = False
     builds: dict[int, str] = field(default_factory=dict)
     had_deploy: bool = False
     _started_at: dict[tuple[int, int], float] = field(default_factory=dict)
@@ -138,10 +136,6 @@ class Trace:
 
     def node_of(self, tag):
         return next(node for node in walk(self.program) if node["id"] == tag.partition(".")[0])
-
-    @property
-    def is_agent(self):
-        return self.program["is_agent"]
 
     @property
     def version(self):

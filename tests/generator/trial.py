@@ -68,7 +68,7 @@ class Trial(ExitStack):
         for style_name, style in STYLES.items():
             for number in range(trees if style.is_tree else PROGRAMS_PER_STYLE):
                 name = f"{style_name}-{seed}-{number}"
-                program = draw_program(style_name, name, mode, is_agent=(seed + number) % 2 == 1)
+                program = draw_program(style_name, name, mode)
                 self._traces[name] = Trace(name, style, program)
         self._provider = GatedProvider(lambda call: self._traces[call.request].calls.append(call))
         self._operators = deque()  # of the programs that have been sent
@@ -114,7 +114,6 @@ class Trial(ExitStack):
     def outcome(self, error=""):
         trees = [trace for trace in self._traces.values() if trace.style.is_tree]
         totals = Counter({"programs of one agent": len(self._traces) - len(trees), "trees": len(trees)})
-        totals["programs and trees under agent"] = sum(trace.is_agent for trace in self._traces.values())
         totals["jobs of trees"] = sum("retryOf" not in task for trace in trees for task in trace.tasks.values())
         totals["starts of those jobs"] = sum(note.kind == "started" for trace in trees for note in trace.notes)
         totals["programs and trees that stream"] = sum(trace.program["streams"] for trace in self._traces.values())

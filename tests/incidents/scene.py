@@ -134,8 +134,6 @@ class Scene(ExitStack):
         self.edited, self._approved = set(), set()
         self._request_options = REQUEST_OPTIONS.get(row.program, {}) | request_options
         self.durable_queues = DURABLE_QUEUES.get(row.program, [])
-        if self.durable_queues and not row.is_agent:
-            self._request_options = self._request_options | {"durable": True}
         if (row.program, row.kind) == ("waiting", "sync"):
             self._request_options = self._request_options | {"thread_pools": True}
         self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else PROGRESS_POLL_SECONDS
@@ -165,7 +163,8 @@ class Scene(ExitStack):
         self.stop_worker()
         server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": url or self.server.url}
         settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
-        settings |= {"program": self.row.program, "options": {"backoff": 0, **options}, "is_agent": self.row.is_agent}
+        settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
+        settings |= {"is_agent": bool(self.durable_queues)}
         settings |= {"request_options": self._request_options | ({"version": version} if version else {})}
         settings |= {"shutdown_timeout": shutdown_timeout, "check_replay": check_replay}
         settings |= {"emits": self.row.program != "tool"}  # its job must be able to end without the cluster

@@ -117,7 +117,7 @@ class Case:
 
     def row(self, kind: str) -> Row:
         mid_step = self.incident is starts_next_call
-        return Row(self.program, self.step, self.incident, kind, mid_step=mid_step, is_agent=self.program == "team")
+        return Row(self.program, self.step, self.incident, kind, mid_step=mid_step)
 
 
 SUB_AGENTS = Step("a", "steps", beside="b")

@@ -150,8 +150,7 @@ def interrupted_jobs(row, records, moment, folder):
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_job_that_is_interrupted_at_any_record_repeats_only_the_calls_in_progress(kind, moment, tmp_path):
-    is_agent = (moment == "after") != (kind == "async")  # each kind and each moment has both
-    row = Row("durable", Step("none"), None, kind, is_agent=is_agent)
+    row = Row("durable", Step("none"), None, kind)
     with interrupted_jobs(row, range(1, RECORDS + 1), moment, tmp_path) as (scene, stored):
         for customer, task in scene.job_ids.items():
             assert scene.api("GET", f"/tasks/{task}")["steps"] == RECORDS
@@ -162,7 +161,7 @@ def test_job_that_is_interrupted_at_any_record_repeats_only_the_calls_in_progres
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_question_that_is_interrupted_at_any_record_keeps_its_id_and_its_answer(kind, moment, tmp_path):
-    row = Row("asking", Step("none"), None, kind, is_agent=True)
+    row = Row("asking", Step("none"), None, kind)
     with interrupted_jobs(row, range(1, ASKING_RECORDS + 1), moment, tmp_path) as (scene, stored):
         for customer, task in scene.job_ids.items():
             assert scene.api("GET", f"/tasks/{task}")["steps"] == ASKING_RECORDS

@@ -300,14 +300,12 @@ class Row:
     kind: str
     remedy: str | int | None = None
     mid_step: bool = True
-    is_agent: bool = False
 
     def __str__(self):
         variant = self.remedy or ("mid_step" if self.mid_step else "last_call")
         if self.step is WAIT:
             variant = f"version_{self.remedy}" if self.remedy else "approved"
-        suffix = "-under_agent" if self.is_agent else ""
-        return f"{self.program}-{self.step.name}-{self.incident.__name__}-{self.kind}-{variant}{suffix}"
+        return f"{self.program}-{self.step.name}-{self.incident.__name__}-{self.kind}-{variant}"
 
     def result(self, customer):
         return PROGRAMS[self.program][0].replace("@", customer)
@@ -344,9 +342,7 @@ def rows():
         takes_turns = program in ("durable", *TEAMS) and incident not in (cancelled_step, stopped_worker)
         if applies(incident, program, step) and not (takes_turns and (s + i) % len(KINDS) != k):
             variants = INCIDENTS[incident]
-            # Unlike the variant, this does not change with every kind, so that the two vary independently.
-            is_agent = program in ("large", *TEAMS) or (program in DURABLE_QUEUES and (s + i + k // 2) % 2 == 0)
-            row = Row(program, step, incident, kind, is_agent=is_agent, **variants[(s + i + k) % len(variants)])
+            row = Row(program, step, incident, kind, **variants[(s + i + k) % len(variants)])
             yield pytest.param(row, id=str(row), marks=() if str(row).startswith(SAMPLE) else pytest.mark.slow)
 
 

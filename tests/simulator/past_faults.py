@@ -102,7 +102,7 @@ PAST_FAULTS = {
         "--seed 17",
     ),
     "shared_declaration_ignores_outage_grace": (
-        "agent(draft(), send(agent(model(), is_agent=False), delay(), model()))",
+        "agent(draft(), send(agent(model(), queue='impatient'), delay(), model()))",
         "--incident outage@7",
     ),
     "late_hold_ignores_outage_grace": (

@@ -103,7 +103,7 @@ def _incident(text):
 def draw_scenario(mode, seed):
     rng = random.Random(f"scenario {seed}")
     [style] = rng.choices(list(STYLE_WEIGHTS), list(STYLE_WEIGHTS.values()))
-    program = draw_program(style, str(seed), mode, is_agent=rng.random() < 0.5)
+    program = draw_program(style, str(seed), mode)
     requests = REQUESTS_PER_NODE * len(list(walk(program)))
     kinds = rng.choices(list(INCIDENTS), list(INCIDENTS.values()), k=rng.choice([0, 1, 1, 2, 3]))
     numbers = sorted(rng.sample(range(1, requests), len(kinds)))

@@ -12,7 +12,7 @@ RUNS_MAX = 1000
 # The children of these nodes have roles, so none can be removed.
 FIXED_CHILDREN = {"call", "race", "timeout", "version", "job-version"}
 # A program could be wrong without these options.
-KEPT_OPTIONS = {"is_agent", "is_doomed", "is_shared", "in_step", "catches", "need", "needs_all", "accept", "outage"}
+KEPT_OPTIONS = {"is_doomed", "is_shared", "in_step", "catches", "need", "needs_all", "accept", "outage"}
 
 
 def symptom_of(problem):

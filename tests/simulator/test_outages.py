@@ -6,8 +6,8 @@ from tests.simulator.scenarios import Scenario
 
 
 @pytest.mark.parametrize("number", [7, 8, 9])
-def test_agent_outlasts_a_declaration_that_a_plain_job_began(simulator, mode, number):
-    program = "agent(draft(), send(agent(model(), is_agent=False), delay(), model()))"
+def test_agent_outlasts_a_declaration_that_a_job_without_a_grace_period_began(simulator, mode, number):
+    program = "agent(draft(), send(agent(model(), queue='impatient'), delay(), model()))"
     assert simulator.run(Scenario(mode, program, ((number, "outage"),))).problems == []
 
 

@@ -95,6 +95,7 @@ class Interpreter:
             "keeping": {"pause_after": None},
             "pausing": {"pause_after": 0.5},
             "shipped": {},
+            "impatient": {"pause_after": 0.5, "outage_grace": 0},
             "pooled": {"pause_after": 0.5, "thread_pools": True},
             "expiring": {"pause_after": 0.5, "ttl": 1},
             "partitioned": {
@@ -114,9 +115,7 @@ class Interpreter:
 
     def declare(self, name, handler, options):
         if name in self.settings["queues"]:
-            self.queues[name] = runstate.queue(name, handler, durable=True, fail_at_cap=True, **options)
-        if f"agent-{name}" in self.settings["queues"]:
-            self.queues[f"agent-{name}"] = runstate.agent(f"agent-{name}", handler, **options)
+            self.queues[name] = runstate.agent(name, handler, **options)
 
     async def serve(self):
         """Serve until SIGTERM. The children's queue stops last, or a parent would wait for another worker."""

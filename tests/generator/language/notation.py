@@ -18,7 +18,6 @@ _EVERY_NODE = {"part": None, "queued": False, "takes": None}
 DEFAULTS = {
     "agent": {
         "queue": "pausing",
-        "is_agent": True,
         "is_doomed": False,
         "is_shared": False,
         "streams": False,

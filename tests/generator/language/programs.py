@@ -1,7 +1,7 @@
 """Generate correct durable programs of one agent. `trees` generates those of several.
 
 A node is a JSON object with a `kind`, a unique `id`, `children`, and the options of its kind. The root is an `agent`.
-An `agent` node is a job. With `is_agent` its queue is a `runstate.agent`, and otherwise a plain durable queue.
+An `agent` node is a job. Its queue is a `runstate.agent`.
 """
 
 import hashlib
@@ -30,7 +30,7 @@ RECORDED = {
 }
 UNRECORDED = {
     "plain": 2,  # a slow read, which each replay repeats
-    "child": 1,  # a call of a queue, whose wait for the result has no record
+    "child": 1,  # a call of a queue
     "once": 1,
     "embedding": 1,  # followed by a step, so that the history keeps it
     "emit": 1,
@@ -95,8 +95,7 @@ def label_of(task):
 
 def queue_of(agent):
     """Return the name of an agent's queue."""
-    name = f"agent-{agent['queue']}" if agent["is_agent"] else agent["queue"]
-    return f"{name}-streaming" if agent["streams"] else name
+    return f"{agent['queue']}-streaming" if agent["streams"] else agent["queue"]
 
 
 def draw_question(rng, *, may_fail):
@@ -111,7 +110,7 @@ def may_time_out(node):
     return node["seconds"] not in (None, NEVER_SECONDS)
 
 
-def generate(style, seed, *, is_agent):
+def generate(style, seed):
     """Return a program. It begins with an effect, which reveals the job's version."""
     rng = random.Random(seed)
     ids = count()
@@ -144,7 +143,7 @@ def generate(style, seed, *, is_agent):
         return node(kind)
 
     body = [node("effect"), *(draw(DEPTH, style.leaves) for _ in range(3))]
-    return node("agent", body) | {"queue": "keeping", "is_agent": is_agent}
+    return node("agent", body) | {"queue": "keeping"}
 
 
 def add_queues(program, seed):

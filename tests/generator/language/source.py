@@ -20,6 +20,7 @@ QUEUES = {
     "keeping": ", pause_after=None",
     "pausing": ", pause_after=0.5",
     "shipped": "",
+    "impatient": ", pause_after=0.5, outage_grace=0",
     "pooled": ", pause_after=0.5, thread_pools=True",
     "expiring": ", pause_after=0.5, ttl=1",
     "partitioned": ', pause_after=None, partition=request_of, per_partition=1, slots="agents"',
@@ -162,12 +163,11 @@ class _Node:
 
     def handler(self, lead):
         options = self.options
-        keywords = "" if options["is_agent"] else ", durable=True, fail_at_cap=True"
-        keywords += QUEUES[options["queue"]]
+        keywords = QUEUES[options["queue"]]
         if options["streams"]:
             keywords += ', stream={"reasoning": True, "tools": ["look_up"]}'
             keywords += "" if "ttl" in keywords else ', keep_history="30d"'
-        decorator = f'@runstate.{"agent" if options["is_agent"] else "queue"}("{self.id}"{keywords})'
+        decorator = f'@runstate.agent("{self.id}"{keywords})'
         first = ASK_LEAD.format(id=lead["id"]) if lead and lead["kind"] == "consultation" else ""
         return self.add_comment(f"{decorator}\nasync def {self.id}(task):\n" + indent(first + self.body(), "\t"))
 

@@ -7,14 +7,8 @@ Any job may fail or be cancelled. A program must therefore keep to these rules o
 
 - A step's error is final once another step has followed it. So a step or a gather in a parallel branch catches the
   failure of its sub-agents. Elsewhere, the lead can fail, and a retry reopens them.
-- A retry also reopens a failed call that the handler has caught, so only a step catches one that may succeed later.
-- A routine that raises may forget its timeouts, so such an agent decides races and timeouts in steps. A step's error
-  forgets none that a message has followed.
 - A race between threads is decided in a step.
 - Without `pause_after`, no step, `accept` or timeout waits for jobs beside a `receive` or an `ask`.
-
-Under `runstate.agent`, the second and third rules do not apply, but these do:
-
 - A gather raises by default, so its lead catches that or passes `need="all"` if a member is doomed.
 - A routine that has swallowed a model's outage calls a step or another model next, unless the outage ends.
 """
@@ -42,7 +36,7 @@ DELEGATING = {
 COMPOUND = {
     "parallel": 6,
     "step": 3,
-    "tool": 2,  # catches the failure of its sub-agents, in a step unless the queue is a `runstate.agent`
+    "tool": 2,  # catches the failure of its sub-agents
     "run": 2,  # runs its children in a child run
     "loop": 1,
 }
@@ -61,7 +55,7 @@ PLAIN_GATHER = {
     "is_named": False,
     "catches": True,  # whether the lead goes on if the gather fails
 }
-FLAGS = ["in_step", "need", "needs_all", "returns_errors", "is_named", "catches", "is_agent", "is_doomed", "is_shared"]
+FLAGS = ["in_step", "need", "needs_all", "returns_errors", "is_named", "catches", "is_doomed", "is_shared"]
 FLAGS += ["streams"]
 
 
@@ -95,16 +89,15 @@ def raises_by_default(gather):
     return not any(gather[option] for option in ("need", "needs_all", "accept", "returns_errors"))
 
 
-def generate_tree(style, seed, *, has_threads, is_agent):
+def generate_tree(style, seed, *, has_threads):
     """Return a root agent. It ends with an approval and a step, so it replays each of its choices."""
-    return _Generator(style, seed, has_threads, is_agent).root()
+    return _Generator(style, seed, has_threads).root()
 
 
 class _Generator:
-    def __init__(self, style, seed, has_threads, is_agent):
+    def __init__(self, style, seed, has_threads):
         self._leaves = style.leaves
         self._has_threads = has_threads
-        self._is_agent = is_agent
         self._rng = random.Random(seed)
         self._ids = count()
         self._agents_left = self._rng.randint(3, 9)
@@ -119,7 +112,7 @@ class _Generator:
         return {"kind": kind, "id": f"n{next(self._ids)}", "children": list(children), **options}
 
     def _job(self, body, queue, *, is_doomed=False, is_shared=False):
-        return self._node("agent", body, queue=queue, is_agent=self._is_agent, is_doomed=is_doomed, is_shared=is_shared)
+        return self._node("agent", body, queue=queue, is_doomed=is_doomed, is_shared=is_shared)
 
     def _pick(self, weights):
         return self._rng.choices(list(weights), list(weights.values()))[0]
@@ -134,7 +127,7 @@ class _Generator:
         self._agents_left -= 1
         # A lead would hold back its own sub-agents in their partition.
         is_leaf = not is_root and (queue == "partitioned" or self._chance(0.5))
-        raises = is_doomed or self._chance(0.5 if self._is_agent else 0.3)
+        raises = is_doomed or self._chance(0.5)
         place = Place(0 if is_leaf else lead.depth - 1, pauses=queue in ("pausing", "expiring"), raises=raises)
         place = place.without(*lead.excluded & {"shared"}, *(() if raises else ("raise", "review")))
         body = self._block(place, 3 if is_root else 2)
@@ -146,7 +139,7 @@ class _Generator:
         if not is_doomed and self._chance(0.1):
             body.append(self._node("job-version", [self._node("paid"), self._node("paid")], follow="step"))
             body.insert(0, self._node("paid"))  # the first record fixes the version
-        elif self._is_agent and not (is_doomed or is_root) and self._chance(0.15):
+        elif not (is_doomed or is_root) and self._chance(0.15):
             body.append(self._node("flaky-model"))  # only its first call gets status 503, which it swallows
         return self._job(body, queue, is_doomed=is_doomed)
 
@@ -155,7 +148,7 @@ class _Generator:
 
     def _draw(self, place):
         weights = self._leaves | {"start-time": 1, "raise": 6}
-        if self._is_agent and place.excluded.isdisjoint({"raise", "step"}):
+        if place.excluded.isdisjoint({"raise", "step"}):
             weights["flaky-step"] = 3
         if place.depth and self._agents_left > 0:
             weights |= DELEGATING | (COMPOUND if place.nesting else {})
@@ -180,7 +173,7 @@ class _Generator:
                 return self._raise()
             case "flaky-step":
                 return self._node("step", [self._node("flaky-model")])
-            case "down-model" if self._is_agent:
+            case "down-model":
                 return self._node("sequence", [self._node(kind), self._node(self._rng.choice(["paid", "model"]))])
             case "ask":
                 return self._node(kind, **draw_question(self._rng, may_fail=place.raises))
@@ -215,7 +208,7 @@ class _Generator:
 
     def _tool(self, place, block):
         """It has no parallel branches, because it would return without their waits after a failure."""
-        in_step = not self._is_agent or self._chance(0.5)
+        in_step = self._chance(0.5)
         inner = replace(place, is_parallel=False, is_in_step=in_step or place.is_in_step)
         inner = inner.without("parallel", "raise", "review")
         return self._node("tool", block(inner), in_step=in_step, follow=self._follow(place))
@@ -224,8 +217,7 @@ class _Generator:
 
     def _contest(self, kind, place):
         """Return a race or a timeout."""
-        may_forget = place.raises and not self._is_agent
-        in_step = may_forget or (kind == "race" and self._has_threads) or self._chance(0.15)
+        in_step = (kind == "race" and self._has_threads) or self._chance(0.15)
         options = {"in_step": in_step, "follow": self._follow(place)}
         if kind == "race":
             agents = [self._agent(place), self._agent(place)]
@@ -247,7 +239,7 @@ class _Generator:
         catches = place.is_parallel or self._chance(0.3)
         most = len(agents) if catches else len(good)
         need = self._rng.randint(1, most) if most and self._chance(0.55) else None
-        must_omit = self._is_agent and not catches and any(agent["is_doomed"] for agent in agents)
+        must_omit = not catches and any(agent["is_doomed"] for agent in agents)
         options = {
             "need": need,
             "needs_all": need is None and (must_omit or self._chance(0.2)),
@@ -332,7 +324,7 @@ def shapes_of(root):
             yield "consultation with ask"
         if kind == "ask" and may_time_out(node):
             yield "ask with a short timeout"
-        if kind == "sub-agents" and raises_by_default(node) and root["is_agent"]:
+        if kind == "sub-agents" and raises_by_default(node):
             yield "sub-agents that raises by default"
         if kind == "sub-agents" and node["seconds"]:
             is_judged = node["need"] and node["accept"] == "step"

@@ -12,6 +12,7 @@ const VARIANTS = {
   keeping: { pauseAfter: null },
   pausing: { pauseAfter: 0.5 },
   shipped: {},
+  impatient: { pauseAfter: 0.5, outageGrace: 0 },
   pooled: { pauseAfter: 0.5 }, // only Python has thread pools
   expiring: { pauseAfter: 0.5, ttl: 1 },
   partitioned: { pauseAfter: null, partition: (task) => task.request, perPartition: 1, slots: 'agents' },
@@ -81,13 +82,8 @@ export class Interpreter {
   }
 
   declare(name, options) {
-    const handler = (task) => this.handle(task);
     if (this.settings.queues.includes(name)) {
-      const pauseAfter = options.pauseAfter ?? undefined; // only an agent takes null
-      this.queues[name] = runstate.queue(name, handler, { ...options, durable: true, failAtCap: true, pauseAfter });
-    }
-    if (this.settings.queues.includes(`agent-${name}`)) {
-      this.queues[`agent-${name}`] = runstate.agent(`agent-${name}`, handler, options);
+      this.queues[name] = runstate.agent(name, (task) => this.handle(task), options);
     }
   }
 

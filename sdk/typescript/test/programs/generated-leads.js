@@ -8,8 +8,7 @@ import { mix, NodeRun } from './generated-nodes.js';
 const sentJobs = new AsyncLocalStorage(); // the agent of the nearest `send` node, and the handle of its job
 
 function queueOf(agent) {
-  const name = agent.is_agent ? `agent-${agent.queue}` : agent.queue;
-  return agent.streams ? `${name}-streaming` : name;
+  return agent.streams ? `${agent.queue}-streaming` : agent.queue;
 }
 
 function agentOf(result) {
