@@ -117,7 +117,7 @@ class Agent:
         ]
         once, _, budget = _results(await self._post("/calls/begin", {**self._holder, "steps": begin}), begin)
         reservation = budget["reservationId"]
-        settle = {"reservationId": reservation, "workKey": f"settle:{reservation}", "final": True, "amountMinor": "1"}
+        settle = {"reservationId": reservation, "workKey": f"settle:{reservation}", "final": True, "amount": "0.01"}
         end = [
             {"settleReservation": {**settle, "transient": True, "budgetId": shared.budget}},
             {"completeOnce": {"scopeId": shared.run, "key": key, "token": once["token"], "result": RESULT}},

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.billing.budgets import amount_field
 from runstate._runtime import money
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -66,10 +65,9 @@ class _Reservation:
 
     async def _settle(self, amount: Amount, usage_key: str, allow_overrun: bool, final: bool) -> Settled:
         exact = money.parse(amount, "amount")
-        body: dict[str, Any] = {"workKey": usage_key, "allowOverrun": allow_overrun}
+        body: dict[str, Any] = {"amount": money.text(exact), "workKey": usage_key, "allowOverrun": allow_overrun}
         if final:
             body["final"] = True
-        body |= amount_field(self._budget, exact)
         settled = await self._post("settle", body)
         self.reserved_minor, self._reserved = settled["remainingMinor"], settled["remaining"]
         return cast(Settled, settled)

@@ -41,12 +41,6 @@ def is_split(budget: Budget) -> bool:
     return bool(budget.get("perRun") or budget.get("byTag"))
 
 
-def amount_field(budget: Budget, amount: int) -> dict[str, str]:
-    """Return the request field for an amount."""
-    minor, fraction = divmod(amount, money.minor_unit(budget["scale"]))
-    return {"amount": money.text(amount)} if fraction else {"amountMinor": str(minor)}
-
-
 def transient_field(reserved_at: float) -> dict[str, bool]:
     """Return the request field that lets the cluster delete a reservation soon after it ends, if that is safe."""
     recent = clock.now() - reserved_at < TRANSIENT_SECONDS
@@ -79,7 +73,7 @@ async def reserve(
     async def undo(reply: Reply) -> None:
         await void(space, budget, reply.body["reservationId"])
 
-    body = {"scopeId": scope_id, "holder": space.session.holder, **expiry, **amount_field(budget, amount)}
+    body = {"scopeId": scope_id, "holder": space.session.holder, **expiry, "amount": money.text(amount)}
     return (await create_or_undo(space, f"/budgets/{budget['id']}/reserve", body, undo)).body
 
 
@@ -240,8 +234,11 @@ class Charge:
             "reservationId": reservation_id,
             "workKey": f"settle:{reservation_id}",
             "final": True,
-            **amount_field(budget, amount),
+            "amount": money.text(amount),
             **transient_field(self._reserved_at),
         }
         path = f"/budgets/{budget['id']}/settle"
-        await send_end(space, "settleReservation", path, body, budgetId=budget["id"])
+        settled = await send_end(space, "settleReservation", path, body, budgetId=budget["id"])
+        if settled["unchargedMinor"] != "0":
+            text = "budget %r has reached the largest total that it can store: %s of a cost of %s was not charged"
+            logger.warning(text, budget["name"], settled["uncharged"], money.text(amount))
