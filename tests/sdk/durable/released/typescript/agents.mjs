@@ -39,7 +39,7 @@ export async function closedStream() {
   return [text.split('\n')[0], await act('stop generating')];
 }
 
-/** A plain durable job would take the error for polling, and go on with the late result. */
+/** A step has followed the timeout, so the next attempt does not get the late result. */
 async function timeoutBeforeError() {
   const job = await analysts.send('too late');
   const first = await resultOrTimeout(job, 0.05);
@@ -51,7 +51,7 @@ async function timeoutBeforeError() {
   return first;
 }
 
-/** A plain durable job would return the error in the attempt that resumes it. */
+/** The attempt that resumes it fails, instead of returning the model's error. */
 async function hiddenModelError() {
   await act('prepare');
   await stop();
@@ -80,7 +80,7 @@ async function failedGather() {
   }
 }
 
-/** The retry of a plain durable job would reopen the child. */
+/** A retry does not reopen the child, whose failure has been handled. */
 async function handledFailure() {
   const outcome = await checks('bad address').catch(() => 'no address');
   await act('go on with the order');

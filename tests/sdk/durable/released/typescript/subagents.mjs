@@ -99,10 +99,10 @@ export async function recordedOrder(prefix = '') {
 
 let polls = 0;
 
-/** The first worker dies in the third pass, which ignores the recorded timeout to see whether the job polls. */
+/** No step follows the timeout, so each pass waits again. The first worker dies in the third. */
 async function polledResult() {
-  const result = await resultOrTimeout(await analysts.send('polled'), 0.05);
   await act('note the poll');
+  const result = await resultOrTimeout(await analysts.send('polled'), 0.05);
   if (result !== 'timed out') return result;
   polls += 1;
   if (polls === 3) await stop();
@@ -114,7 +114,7 @@ async function waitPolling(lead) {
   await waitUntil(async () => (await waitingChildren(lead)).length === 1);
 }
 
-/** A finished step has followed the timeout, so the error of a later step is not taken for polling. */
+/** A finished step has followed the timeout, so it outlasts the error of a later step. */
 async function timeoutBeforeFailedStep() {
   async function publish() {
     await stop();
