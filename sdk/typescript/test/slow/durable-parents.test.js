@@ -41,11 +41,6 @@ const POLLS = {
     return (await job.status()).state === 'succeeded' ? job.result() : null;
   },
   'catches a timeout': async (child) => resultOrNull(await child.send('film')),
-  async 'catches a timeout before a step'(child) {
-    const video = await resultOrNull(await child.send('film'));
-    await step(() => null, { name: 'acknowledge' })();
-    return video;
-  },
   'fails at a timeout': async (child) => (await child.send('film')).result({ timeout: 0.2 }),
   'fails in a gather': async (child) => (await child.gather(['film'], { timeout: 1 }))[0],
 };

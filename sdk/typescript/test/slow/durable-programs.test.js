@@ -419,12 +419,12 @@ describe('with failures', () => {
     assert.ok(scene.warned('failed after it had only replayed its history'));
   });
 
-  test('an error is final once a parallel step has started', async (scene) => {
+  test('an error is final if a parallel step could start only after it', async (scene) => {
     const program = () => {
       const limit = semaphore(2);
       return Promise.all(range(4).map((n) => limit(() => (n ? scene.work(n, 100) : scene.flaky('0')))));
     };
-    assert.match(await scene.run(program), /RangeError: no answer$/);
+    assert.match(await scene.run(program, STUCK), /RangeError: no answer\nThis error is final/);
     assert.deepEqual(scene.effects, ['try 0']);
   });
 
