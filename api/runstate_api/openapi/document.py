@@ -160,7 +160,7 @@ def _bounds(parameters: list[dict[str, Any]], fields: dict[str, Any]) -> None:
 
 
 class OpenApiPages:
-    """Serves the document as JSON and YAML. It is generated on first use, in a thread, because that is slow.
+    """Serves the document as JSON and YAML. Each is generated on first use, in a thread, because that is slow.
 
     The document is large and needs no API key, so only one response is sent per loop iteration. A flood of requests
     then does not delay other work.
@@ -168,7 +168,7 @@ class OpenApiPages:
 
     def __init__(self) -> None:
         self._endpoints: Iterable[Endpoint] = ()
-        self._pages: tuple[Page, Page] | None = None
+        self._pages: dict[str, Page] = {}
         self._lock = asyncio.Lock()
 
     def bind(self, endpoints: Iterable[Endpoint]) -> None:
@@ -185,21 +185,20 @@ class OpenApiPages:
         ]
 
     async def as_json(self, _: Call) -> Page:
-        return (await self._get_pages())[0]
+        return await self._get_page(JSON)
 
     async def as_yaml(self, _: Call) -> Page:
-        return (await self._get_pages())[1]
+        return await self._get_page(YAML)
 
-    async def _get_pages(self) -> tuple[Page, Page]:
+    async def _get_page(self, content_type: str) -> Page:
         async with self._lock:
-            if self._pages is None:
-                self._pages = await asyncio.to_thread(self._render)
+            if content_type not in self._pages:
+                self._pages[content_type] = await asyncio.to_thread(self._render, content_type)
             await asyncio.sleep(0)
-            return self._pages
+            return self._pages[content_type]
 
-    def _render(self) -> tuple[Page, Page]:
-        described = document(self._endpoints)
-        text = json.dumps(described, ensure_ascii=False, separators=(",", ":"))
-        # The copy shares no objects, which PyYAML would write as aliases.
-        as_yaml = yaml.safe_dump(json.loads(text), sort_keys=False, allow_unicode=True, encoding="utf-8")
-        return Page(200, JSON, text.encode()), Page(200, YAML, as_yaml)
+    def _render(self, content_type: str) -> Page:
+        text = json.dumps(document(self._endpoints), ensure_ascii=False, separators=(",", ":"))
+        if content_type == YAML:  # from a copy that shares no objects, which PyYAML would write as aliases
+            text = yaml.safe_dump(json.loads(text), sort_keys=False, allow_unicode=True)
+        return Page(200, content_type, text.encode())
