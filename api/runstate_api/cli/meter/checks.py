@@ -74,8 +74,8 @@ def _check_readable(found: Iterable[Setting], assumed: Collection[Provider]) -> 
         if assumed:
             flags = " ".join(f"--base-url {next(iter(provider.suffixes))}={provider.url}" for provider in assumed)
             raise CommandError(
-                f"{problem} It may name another server, whose key the meter would send to the default provider. To "
-                f"start without reading it, choose the servers, as in `{flags}`",
+                f"{problem} It may name another server, whose key the meter would send to the default provider. If it "
+                f"does, pass that server's URL with --base-url. For the providers that it leaves alone, pass `{flags}`",
                 EXIT_USAGE,
             )
         report(f"warning: {problem} If it names a server, the command may bypass the meter.")
