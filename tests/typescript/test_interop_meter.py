@@ -14,6 +14,7 @@ from tests.typescript.peers import peers as peers
 pytestmark = pytest.mark.slow
 
 REQUEST = {"model": "gpt-4o-mini", "messages": [{"role": "user", "content": "Why?"}], "max_tokens": 500}
+KEY = {"authorization": "Bearer test"}  # that of the Node peer, because a long pause applies to one credential
 LIMITS = {"rpm": 500, "tpm": 200_000, "concurrency": 4, "budget": "0.01", "timeout": 0.2}
 
 
@@ -25,7 +26,7 @@ def test_both_meters_draw_on_the_same_limits_and_budget(peers):
 
         def python(**fields):
             with meter.client() as client:
-                return client.post(f"{url}/chat/completions", json={**REQUEST, **fields}).status_code
+                return client.post(f"{url}/chat/completions", json={**REQUEST, **fields}, headers=KEY).status_code
 
         def node(*requests):
             peer = peers.node(server.environ() | LONG_TIMERS, "meter", options=options, url=url, requests=requests)

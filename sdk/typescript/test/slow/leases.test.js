@@ -4,6 +4,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { startRun } from '../support/claims.js';
 import { realTime } from '../support/clocks.js';
 import { startProgram } from '../support/program.js';
+import { nextRequest } from '../support/proxy.js';
 import { eventually, HANG_MS } from '../support/server.js';
 import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 
@@ -208,8 +209,7 @@ describe('a process', OPTIONS, () => {
   it('releases an abandoned grant before it exits', async (t) => {
     useTimings({ graceMs: HANG_MS });
     const { env, proxy, row } = await startRun(t);
-    const faults = ['lose-response'];
-    proxy.fault = () => faults.pop();
+    proxy.fault = nextRequest('/claims', 'lose-response');
     const source = `
       rs.configure({ retries: 0 });
       await assert.rejects(run.claim('a').acquire({ leaseSeconds: 600 }), { outcomeUnknown: true });`;

@@ -2,10 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { it } from 'node:test';
-import { agent, ask, ConfigError, context, part, queue, receive, RetryLater, step, use } from 'runstate-cluster-sdk';
+import { agent, ask, context, part, queue, receive, RetryLater, step, use } from 'runstate-cluster-sdk';
 import { test } from '../durable/scene.js';
-import { start } from '../queues/helpers.js';
-import { aborted, deferred, eventually, HANG_SECONDS } from '../support/server.js';
+import { aborted, deferred, eventually } from '../support/server.js';
 import { follow, pageOf, runAgent, startAgent } from './pages.js';
 
 test('replaces a part that a replay changes or shortens, and resets one that it omits', async (s) => {

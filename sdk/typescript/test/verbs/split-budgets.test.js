@@ -7,7 +7,7 @@ import { parseBudget } from '../../dist/verbs/budget-settings.js';
 import { start } from '../queues/helpers.js';
 import { cases } from '../support/fixtures.js';
 import { eventually } from '../support/server.js';
-import { gated, startClient } from '../support/verbs.js';
+import { gated } from '../support/verbs.js';
 
 const ok = () => 'ok';
 

@@ -46,7 +46,7 @@ export interface Receive {
 
 /** Receives the next messages or tasks, or none if there were none in time. */
 export async function receive(unpinned: Space, request: Receive): Promise<LeasedMessage[]> {
-  const { mailboxId, admission, leaseSeconds = DEFAULT_SECONDS, signal } = request;
+  const { mailboxId, leaseSeconds = DEFAULT_SECONDS, signal } = request;
   const space = unpinned.pin();
   const { leases } = space.connection;
   await leases.ready(signal);
