@@ -121,13 +121,14 @@ test: install-dev
 		$(PYTEST) -n $(JOBS) --tier fast --since $$since --budget $(TEST_BUDGET_SECONDS) $(TESTS)
 
 # Fill the bytecode cache once. On a fresh clone, every worker would otherwise compile all tests and their imports.
+$(VENV)/.collected-commit: $(VENV)/.installed-test-commit
 $(VENV)/.collected-slow: $(VENV)/.installed-test-slow
-$(VENV)/.collected-fast $(VENV)/.collected-slow: $(VENV)/.collected-%: $(VENV)/.installed-dev
+$(addprefix $(VENV)/.collected-,fast commit slow): $(VENV)/.collected-%: $(VENV)/.installed-dev
 	@$(BIN)/python -m pytest --collect-only --tier $* >/dev/null || true  # the test run reports any error
 	@touch $@
 
 test-commit test-slow: test-%: $(VENV)/.installed-dev
-	@$(MAKE) --no-print-directory -j 2 check-typescript check-release $(VENV)/.collected-slow
+	@$(MAKE) --no-print-directory -j 2 check-typescript $(if $(filter slow,$*),check-release) $(VENV)/.collected-$*
 	$(PYTEST) -n $(SLOW_JOBS) --tier $* --since $$(date +%s) $(TESTS)
 
 # A pause uses no CPU time, so more workers run at once.

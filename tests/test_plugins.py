@@ -53,12 +53,12 @@ def test_only_an_unlisted_skip_fails_a_strict_run(tmp_path, source, status):
     assert (f"  {name}" in done.stdout) == bool(status)
 
 
-def test_commit_tier_selects_the_listed_slow_tests_and_imports_all_others(tmp_path):
+def test_commit_tier_selects_the_listed_slow_tests_and_imports_no_other_file(tmp_path):
     files = dict.fromkeys(["tests/sdk/test_a.py", "tests/sdk/test_pythons.py", "tests/console/test_b.py"], SLOW)
     files["tests/ops/test_broken.py"] = "import absent"
     done = run_pytest(tmp_path, files, "-ptests.tiers", "--tier=commit", "--collect-only", "-q")
     assert [line for line in done.stdout.splitlines() if "::" in line] == ["tests/sdk/test_a.py::test_slow"]
-    assert "ERROR collecting tests/ops/test_broken.py" in done.stdout
+    assert "ERROR" not in done.stdout
 
 
 def test_pause_fails_a_racy_test_and_spares_an_exempt_one(tmp_path):

@@ -32,15 +32,17 @@ SLOW_FOLDERS = {
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
 SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
-# The commit tier has the slow tests whose IDs begin with one of these patterns.
+# The commit tier has the slow tests whose IDs begin with one of these patterns. It imports only the files that match
+# the part before `::`, so that it needs no more than the `test-commit` extra.
+LAST_LEVEL = RELEASED_LEVELS[-1]
 COMMIT_TIER = [
     r"tests/api/",
     r"tests/chaos/test_leader_kill.py",
     r"tests/generator/",
-    rf"tests/integration/storage/test_baseline_data.py.*\[{baseline_id(RELEASED_LEVELS[-1])}",
-    r"tests/sdk/(?!test_pythons.py)",
+    rf"tests/integration/storage/test_baseline_data.py::.*\[{baseline_id(LAST_LEVEL)} at level {LAST_LEVEL}",
+    r"tests/sdk/(?!test_pythons.py|durable/test_released.py)",
     r"tests/simulator/",
-    rf"tests/statemachine/test_released_logs.py.*\[{RELEASED_LEVELS[-1]}-",
+    rf"tests/statemachine/test_released_logs.py::.*\[{LAST_LEVEL}-",
     r"tests/statemachine/test_two_builds.py::test_constants",
     r"tests/test_released_names.py",
     r"tests/typescript/test_suite.py",
@@ -86,7 +88,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return True if config.getoption("--tier") == "fast" and _is_slow(collection_path) else None
+    tier = config.getoption("--tier")
+    if tier == "commit" and collection_path.match("test_*.py"):
+        file = collection_path.relative_to(config.rootpath).as_posix()
+        return None if any(re.match(pattern.partition("::")[0], file) for pattern in COMMIT_TIER) else True
+    return True if tier == "fast" and _is_slow(collection_path) else None
 
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis scans all modules for constants, which takes seconds

@@ -43,9 +43,13 @@ jobs:
             3.13
             3.14
             3.15
+          cache: pip
+          cache-dependency-path: ops/pinned*.txt
       - uses: actions/setup-node@v5
         with:
           node-version: 26
+          cache: npm
+          cache-dependency-path: sdk/typescript/package-lock.json
       - run: .ci/run ${{ (github.event_name == 'schedule' || github.ref_type == 'tag' || inputs.full) && '--full' || '' }}
         env:
           UNPINNED: ${{ (github.event.schedule == '17 4 * * 1' || inputs.unpinned) && '1' || '' }}
