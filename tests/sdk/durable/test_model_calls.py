@@ -62,6 +62,11 @@ def stream_of(*items):
     return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=Chunks(items))
 
 
+@step
+async def go_on():
+    """Handles a failed model call. A handler that returned after one would fail its attempt."""
+
+
 class World:
     """Runs a program, written as a coroutine, in a blocking or an async handler."""
 
@@ -249,7 +254,7 @@ def test_replays_a_failed_call(world, respond, seen):
                 items.append(chunk)
         except httpx2.TransportError as error:
             items.append(type(error))
-        await step(asyncio.sleep, name="go on without it")(0)
+        await go_on()
         return items
 
     world.connect(respond, rpm=100)
@@ -263,7 +268,7 @@ def test_a_replay_has_the_headers_except_cookies_and_framing(world):
 
     async def program():
         world.seen.append(dict((await world.request()).headers))
-        await step(asyncio.sleep, name="go on without it")(0)
+        await go_on()
         if len(world.seen) == 1:
             raise RetryLater(0)
 
@@ -301,10 +306,12 @@ def test_no_record_has_the_providers_key(world, monkeypatch, respond, options):
             return (await world.request(**options)).text
         except httpx2.TransportError as error:
             return str(error) + KEY * (KEY in "".join(traceback.format_exception(error)))
+        finally:
+            await go_on()
 
     world.connect(respond)
     seen = world.run_twice(program)
-    assert ("[redacted]" in seen, KEY in seen, len(bodies), KEY in json.dumps(bodies)) == (True, False, 1, False)
+    assert ("[redacted]" in seen, KEY in seen, len(bodies), KEY in json.dumps(bodies)) == (True, False, 3, False)
 
 
 def test_the_error_of_a_step_has_no_key_that_the_client_has_added(world):
