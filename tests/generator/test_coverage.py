@@ -40,7 +40,6 @@ MISSING = {
     ),
     "An unrecorded wait for other callers: tests/sdk/durable/test_checks.py": "together",
     "An attempt that times out. For plain jobs: tests/sdk/verbs/queues/test_ended_attempts.py": "agent|queue(timeout)",
-    "A plain queue's pools: tests/sdk/durable/test_thread_pools.py": "queue(thread_pools)",
     "A step that keeps its fallback at a cap: tests/sdk/durable/test_caps.py": "agent(fail_at_cap)",
     "Requirements that apply again when a job resumes: tests/sdk/durable/test_waiting_parents.py": (
         "agent|queue(limit,budget)"
@@ -93,9 +92,11 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         configure(worker) resolve_config serve(concurrency,reuse_threads,shutdown_timeout) Meter(runstate)
         Runstate.close Runstate.holder Runstate.space_id Runstate.with_space
     """,
-    "Its two defaults differ enough: an agent outlasts the simulator's outage, and a plain queue does not.": (
-        "agent|queue|configure(outage_grace)"
-    ),
+    "The generator passes these to `agent`, which is a durable queue with other defaults.": """
+        queue(durable,fail_at_cap,keep_history,label,non_retryable,outage_grace,partition,pause_after,per_partition)
+        queue(slots,stream,thread_pools,ttl,version)
+    """,
+    "It is only the default of a queue's option.": "configure(outage_grace)",
     "These decide what a call is charged, and not how it is recorded or replayed.": """
         report_cost report_units BudgetContext LimitContext budget(cost,currency,on_expiry,per,scale,warn_at)
         Meter(budgets,estimate,provider,refund,reserve,stopped_streams,stream_usage) child(tags)

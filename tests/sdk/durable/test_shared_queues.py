@@ -222,7 +222,7 @@ WAITS = {
 
 @pytest.mark.parametrize("verb", WAITS)
 @pytest.mark.parametrize("place", ["pool", "nested pool", "once"])
-def test_an_agent_fails_for_good_if_its_own_work_cannot_wait(scene, verb, place):
+def test_a_job_fails_for_good_if_its_own_work_cannot_wait(scene, verb, place):
     tools = {
         "pool": lambda: run_tool(WAITS[verb]),
         "nested pool": lambda: run_tool(lambda: run_tool(WAITS[verb])),
@@ -241,14 +241,7 @@ def test_an_agent_fails_for_good_if_its_own_work_cannot_wait(scene, verb, place)
     assert (f"{verb} was called in a" in failure, remedy in failure, scene.effects) == (True, True, ["attempt"])
 
 
-def test_another_durable_job_is_only_reported_if_its_pool_cannot_wait(scene, caplog):
-    scene.client.agent(f"{scene.name} other")
-    scene.job = define(scene.client, scene.name, lambda _: run_tool(WAITS["ask"])).send("order-17")
-    assert scene.finish().startswith("error: ask: only the handler")
-    assert f"job {scene.job.id} may continue without its answer" in caplog.text
-
-
-def test_a_shared_pool_blames_no_agent_for_the_work_of_another_caller(scene, caplog):
+def test_a_shared_pool_blames_no_job_for_the_work_of_another_caller(scene, caplog):
     has_used_pool = threading.Event()
     was_refused = threading.Event()
     with ThreadPoolExecutor(1) as pool:

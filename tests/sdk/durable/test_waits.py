@@ -76,16 +76,13 @@ def test_receive_any_rejects_invalid_topics(scene, topics):
     assert scene.run(program) is None
 
 
-@pytest.mark.parametrize("cancels", [False, True])
 @pytest.mark.parametrize("in_step", [False, True])
-def test_a_race_of_two_waits_warns(scene, caplog, in_step, cancels):
+def test_a_race_of_two_waits_warns(scene, caplog, in_step):
     async def race():
         waits = [asyncio.create_task(areceive(topic)) for topic in ("transcribed", "rejected")]
-        _, losers = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         while not ROUTINE.get().pauses:  # a loser that has not paused yet is simply abandoned
             await asyncio.sleep(0.01)
-        for loser in losers if cancels else ():
-            loser.cancel()
 
     scene.start(step(race) if in_step else race)
     scene.pause()

@@ -122,9 +122,9 @@ async def recorded_order(prefix=""):
 
 
 async def polled_result():
-    """The first worker dies in the third pass, which ignores the recorded timeout to see whether the job polls."""
-    result = await result_of(await send("polled"), 0.05)
+    """No step follows the timeout, so each pass waits again. The first worker dies in the third."""
     await act("note the poll")
+    result = await result_of(await send("polled"), 0.05)
     if result != "timed out":
         return result
     if next(POLLS) == 3:
