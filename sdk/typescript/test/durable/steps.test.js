@@ -13,7 +13,6 @@ import {
   RetryLater,
   step,
 } from 'runstate-cluster-sdk';
-import { start } from '../queues/helpers.js';
 import { holdTimers } from '../support/clocks.js';
 import { json, nextRequest, operations } from '../support/proxy.js';
 import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, range } from '../support/server.js';

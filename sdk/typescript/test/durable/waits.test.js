@@ -1,11 +1,10 @@
 // Deadlines of waits, waits for several topics, and the branches that run beside a wait.
 
 import assert from 'node:assert/strict';
-import { describe, it } from 'node:test';
+import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, receive, receiveAny, step } from 'runstate-cluster-sdk';
 import { Store } from '../../dist/operations/durable/history/store.js';
-import { start } from '../queues/helpers.js';
 import { aborted, range } from '../support/server.js';
 import { test } from './scene.js';
 

@@ -1,11 +1,10 @@
 // Questions through failures, deploys and races, and the lists in which clients find them.
 
 import assert from 'node:assert/strict';
-import { describe, it } from 'node:test';
+import { describe } from 'node:test';
 import { ask, context, receive, Runstate, step } from 'runstate-cluster-sdk';
 import { Store } from '../../dist/operations/durable/history/store.js';
 import { STUCK, test } from '../durable/scene.js';
-import { start } from '../queues/helpers.js';
 import { deferred, eventually, HANG_SECONDS, range } from '../support/server.js';
 import { useTimings } from '../support/timings.js';
 

@@ -16,13 +16,19 @@ export interface Rank {
   note: number;
 }
 
+/** Unlike `PromiseWithResolvers`, this compiles in a program with an older `lib`. */
+interface Latch {
+  promise: Promise<void>;
+  resolve(): void;
+}
+
 /** A wait whose order among the parallel ones was never recorded. */
 export class Contender {
   rank: Rank | undefined;
   /** Resolves once it has a rank, or has left. */
-  readonly ranked = Promise.withResolvers<void>();
+  readonly ranked: Latch = Promise.withResolvers<void>();
   /** Resolves once it no longer holds up the others. */
-  readonly left = Promise.withResolvers<void>();
+  readonly left: Latch = Promise.withResolvers<void>();
 
   /** @param job The name of its job. */
   constructor(readonly job: string) {}
