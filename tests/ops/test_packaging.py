@@ -210,7 +210,7 @@ def test_a_source_distribution_has_the_python_sdk_but_not_the_typescript_one(
 
 
 def test_pip_adds_and_removes_the_server_beside_the_sdk(wheel: Path, sdk_wheel: Path, tmp_path: Path) -> None:
-    python = [install(f"{sdk_wheel}[testing]", tmp_path) / "python", "-P", "-W", "error", "-c"]
+    python = [install(sdk_wheel, tmp_path) / "python", "-P", "-W", "error", "-c"]
     run([*python, "import runstate"], tmp_path)
 
     pip(["--python", "venv", "install", "--no-compile", wheel], tmp_path)
