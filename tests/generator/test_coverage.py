@@ -96,7 +96,9 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         queue(durable,fail_at_cap,keep_history,label,non_retryable,outage_grace,partition,pause_after,per_partition)
         queue(slots,stream,thread_pools,ttl,version)
     """,
-    "It is only the default of a queue's option.": "configure(outage_grace)",
+    "Only a written program has a queue without a grace period: tests/simulator/test_outages.py": (
+        "agent|configure(outage_grace)"
+    ),
     "These decide what a call is charged, and not how it is recorded or replayed.": """
         report_cost report_units BudgetContext LimitContext budget(cost,currency,on_expiry,per,scale,warn_at)
         Meter(budgets,estimate,provider,refund,reserve,stopped_streams,stream_usage) child(tags)

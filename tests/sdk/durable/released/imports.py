@@ -15,12 +15,13 @@ from runstate_api.cli.export.importer import Importer
 from tests.sdk.durable.released import archives
 
 OPERATOR_KEY = "the key of the operator who imports"
-# These scenarios wait for a deletion or a deadline, which an import starts again. They are cancelled.
-ENDLESS = {"purged child", "expired result"}
-# These show what an import does not keep: the job's own ID, that of a failed item of a gather, and streams.
+# These scenarios are cancelled at once. Two wait for a deletion or a deadline, which an import starts again. One
+# cancels its job itself, which must not have succeeded by then. One passes its job's ID to a step, and that changes.
+CANCELLED = {"purged child", "expired result", "cancelled lead", "retried job"}
+# These show what an import does not keep: the ID of a gather's failed item, the number of attempts, and streams.
 CHANGED = {
-    "retried job",
     "children",
+    "status 503",  # the effect of each attempt before the third
     "streamed replies",
     "unfinished streamed reply",
     "closed streamed reply",
@@ -53,7 +54,7 @@ def check(stored, resumed):
 
 def _unchanged(report):
     def is_kept(label):
-        return re.split("[,:]", label)[0] not in ENDLESS | CHANGED
+        return re.split("[,:]", label)[0] not in CANCELLED | CHANGED
 
     kept = {"effects": list(filter(is_kept, report["effects"]))}
     for field in report.keys() & {"results", "saw", "keys"}:
@@ -80,17 +81,17 @@ def _import(url, file, stored):
             task = call(stored["space"]["RUNSTATE_API_KEY"], "GET", path)
             jobs = jobs | {"retried job": task.get("retriedAs", task["id"])}
         jobs = _with_ids(jobs, ids)
-        for name in ENDLESS & jobs.keys():
-            call(key, "POST", f"/v1/spaces/{space_id}/tasks/{jobs[name]}/cancel", {})
         for task_id in _with_ids(_waiting_analysts(file), ids):
             call(key, "POST", f"/v1/spaces/{space_id}/tasks/{task_id}/send", {"topic": "approval", "data": "approved"})
+        for name in CANCELLED & jobs.keys():
+            call(key, "POST", f"/v1/spaces/{space_id}/tasks/{jobs[name]}/cancel", {})
     return {"RUNSTATE_SPACE_ID": space_id, "RUNSTATE_API_KEY": key}, jobs, ids
 
 
 def _waiting_analysts(file):
     """The programs find the sub-agents that they must approve by their parents, which an import does not keep."""
     lines = map(json.loads, file.read_text(encoding="utf-8").splitlines())
-    waiting = (line for line in lines if line.get("state") == "PENDING" and "hasHistory" in line)
+    waiting = (line for line in lines if line.get("state") == "WAITING" and "hasHistory" in line)
     return [line["id"].replace("msg_", "tsk_") for line in waiting if line["taskKey"].startswith("analysts:")]
 
 

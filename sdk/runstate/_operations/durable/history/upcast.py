@@ -154,8 +154,8 @@ class _OldNotes:
             self._notes[record.parent, job_id].append(record)
         if "child" in body:
             self._endings[body["child"]].append(record)
-        if (job_id := _sent_job(record)) is not None:
-            self._sends[job_id].append(record)
+        if (sent := _sent_job(record)) is not None:
+            self._sends[sent].append(record)
         if "forgetsAfter" in body:
             self._trials.setdefault(record.parent, record.number)
         self._raised.update((record.parent, task_id) for task_id in body.get("raised", ()))
