@@ -127,7 +127,7 @@ class Scene(ExitStack):
     """
 
     def __init__(self, row, folder, start_worker, **request_options):
-        """`request_options` replace those of the program."""
+        """`request_options` replace those of the program. With `durable`, its queue lacks the defaults of `agent`."""
         super().__init__()
         self.row, self.folder, self._start_worker = row, folder, start_worker
         self.ended, self.job_ids, self._worker = {}, {}, ExitStack()
@@ -164,7 +164,7 @@ class Scene(ExitStack):
         server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": url or self.server.url}
         settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
         settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
-        settings |= {"is_agent": bool(self.durable_queues)}
+        settings |= {"is_agent": bool(self.durable_queues) and "durable" not in self._request_options}
         settings |= {"request_options": self._request_options | ({"version": version} if version else {})}
         settings |= {"shutdown_timeout": shutdown_timeout, "check_replay": check_replay}
         settings |= {"emits": self.row.program != "tool"}  # its job must be able to end without the cluster

@@ -218,6 +218,7 @@ def outcomes(
         for case, kind in selected:
             if kind in workers:
                 options = {"pause_after": None} if case.program == "team" and not case.pauses else {}
+                options |= {"durable": True} if case.program == "durable" else {}
                 scene = Scene(case.row(kind), tmp_path_factory.mktemp("row"), workers[kind], **options)
                 scenes[case, kind] = stack.enter_context(scene)
         pool = stack.enter_context(ThreadPoolExecutor(CONCURRENT_ROWS))
