@@ -68,6 +68,7 @@ def build_without_type_check(package):
         return subprocess.run(command, cwd=package, stdout=subprocess.PIPE, text=True, check=True).stdout
 
     esbuild(*(path for path in package.glob("src/**/*.ts") if ".d" not in path.suffixes), "--outdir=dist")
+    esbuild("src/llm/langchain-limiter.cts", "--format=cjs", "--outfile=dist/llm/langchain-limiter.cjs")
     thread = esbuild("dist/leases/thread-main.js", "--bundle", "--format=cjs")
     (package / "dist/leases/thread-source.js").write_text(f"export const THREAD_SOURCE = {json.dumps(thread)};\n")
 

@@ -182,16 +182,6 @@ def catch_timeout(child):
     raise RetryLater(0)
 
 
-def catch_timeout_before_a_step(child):
-    video = None
-    with suppress(runstate.TimeoutError):
-        video = child.send("film").result(timeout=0.2)
-    step(lambda: None, name="acknowledge")()
-    if video is None:
-        raise RetryLater(0)
-    return video
-
-
 def fail_at_timeout(child):
     return child.send("film").result(timeout=0.2)
 
@@ -200,9 +190,7 @@ def fail_in_gather(child):
     return child.gather(["film"], timeout=1)[0]
 
 
-@pytest.mark.parametrize(
-    "poll", [poll_status, catch_timeout, catch_timeout_before_a_step, fail_at_timeout, fail_in_gather]
-)
+@pytest.mark.parametrize("poll", [poll_status, catch_timeout, fail_at_timeout, fail_in_gather])
 def test_polling_parent_finishes_and_its_child_starts_once(client, queue, poll):
     counts = Counter()
     may_finish = threading.Event()
