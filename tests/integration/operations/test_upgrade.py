@@ -78,6 +78,7 @@ class Shop:
         self._space = space
         self._ledger = folder / "ledger"
         self._stack = stack
+        self._workers: dict[str, Program] = {}
         self._ledger.touch()
 
     def start_worker(self, name: str, tree: Path) -> None:
@@ -85,6 +86,7 @@ class Shop:
         environ["PYTHONPATH"] += f":{tree}/sdk"
         command = [sys.executable, "-P", order_worker.__file__, name, str(self._ledger)]
         program = Program(name, command, self._ledger.with_name(f"{name}.log"), environ=environ)
+        self._workers[name] = program
         self._space.cluster.programs.append(program)
         self._stack.callback(program.close)
 
@@ -105,14 +107,16 @@ class Shop:
         return runstate.Runstate(run="shop", endpoints=space.cluster.urls, space_id=space.id, api_key=space.key)
 
     def finish(self) -> dict[str, list[str]]:
-        """Stop the producer, approve the last orders, and return the result of each order."""
+        """Stop the old worker, approve the last orders, and return the result of each order."""
         (closed := self._ledger.with_name("closed")).touch()
-        sent = json.loads(eventually(closed.read_text, within_seconds=60, what="the list of orders"))
+        orders = json.loads(eventually(closed.read_text, within_seconds=60, what="the list of orders"))
+        self._workers["old"].terminate()
         with self.connect() as rs:
             queues = order_worker.define_queues(rs)
-            jobs = {order: queues[order.split("-")[0]].job(job_id) for order, job_id in sent.items()}
-            for job in list(jobs.values())[-order_worker.WAITING :]:
-                job.send("approval", "late")
+            jobs = {order: queues[order.split("-")[0]].job(job_id) for order, job_id in orders["sent"].items()}
+            for job in jobs.values():
+                if job.id in orders["waiting"]:
+                    job.send("approval", "late")
             return {order: job.result(timeout=60) for order, job in jobs.items()}
 
 
@@ -255,8 +259,7 @@ def test_the_last_release_rolls_forward_and_back_under_load_and_its_workers_shar
     expected = [[order, "charge", result[0]] for order, result in results.items()]
     expected += [[order, "ship", result[2]] for order, result in results.items()]
     assert sorted(shop.actions()) == sorted(expected)
-    taken_over = {order.split("-")[0] for order, result in results.items() if result[::2] == ["old", "new"]}
-    assert taken_over == set(order_worker.QUEUES)
+    assert results["agent-0"] == results["durable-0"] == ["old", "late", "new"]
 
     first = cluster.nodes[0]
     check_refuses_to_start(first, earlier)

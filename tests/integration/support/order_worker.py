@@ -2,7 +2,7 @@
 
 Its arguments are its name and a ledger, to which each step that runs appends a line. The worker named `old` also sends
 an order to each queue ten times a second, and approves the earlier ones, until the file `closed` exists. It then writes
-the ID of each order's job there.
+the ID of each order's job there, and those that still wait.
 """
 
 import itertools
@@ -15,7 +15,7 @@ from pathlib import Path
 import runstate
 
 QUEUES = ("agent", "durable")
-WAITING = 20  # the newest orders wait for their approval
+WAITING = 20  # orders that lack their approval: the first of each queue, and the newest
 
 
 def define_queues(rs, handler=None):
@@ -29,9 +29,9 @@ def produce(queues, closed):
             waiting.append(job := queue.send(f"{name}-{number}"))
             sent[f"{name}-{number}"] = job.id
         while len(waiting) > WAITING:
-            waiting.pop(0).send("approval", "early")
+            waiting.pop(len(queues)).send("approval", "early")
         if closed.exists():
-            closed.write_text(json.dumps(sent))
+            closed.write_text(json.dumps({"sent": sent, "waiting": [job.id for job in waiting]}))
             return
         time.sleep(0.1)
 

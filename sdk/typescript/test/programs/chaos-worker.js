@@ -19,7 +19,7 @@ import {
 } from 'runstate-cluster-sdk';
 import { HANDLER } from '../../dist/operations/durable/history/rules.js';
 import { routines } from '../../dist/operations/durable/state/routines.js';
-import { FORMAT } from '../../dist/operations/durable/history/store.js';
+import { FORMAT } from '../../dist/operations/durable/history/rules.js';
 
 // These match the Python workers.
 const EXPECTED_ERRORS = [UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError];
