@@ -63,7 +63,7 @@ async def work(worker: Worker) -> None:
         await delivery.complete()
         await _submit(worker, pages)
     for id_ in delivery.resources["reservations"]:
-        amounts = {"reservedMinor": str(RESERVED_MINOR), "reserved": str(RESERVED_MINOR / 100)}
+        amounts = {"reservedMinor": str(RESERVED_MINOR), "reserved": format_cents(RESERVED_MINOR)}
         answer = {"reservationId": id_, "state": "ACTIVE", **amounts}
         await budget.spend(worker, BUDGET, LIMIT_MINOR, BudgetReservation(worker.run._space, worker.crawl, answer))
 
