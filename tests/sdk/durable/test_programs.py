@@ -460,7 +460,7 @@ def test_a_compensated_error_is_final(scene, caplog):
     assert caplog.text.count("failed after it had only replayed its history") == 3
 
 
-def test_an_error_is_final_once_a_parallel_step_has_started(scene):
+def test_an_error_is_final_once_a_step_has_started_in_its_slot(scene):
     async def program():
         limit = asyncio.Semaphore(2)
 
@@ -470,7 +470,7 @@ def test_an_error_is_final_once_a_parallel_step_has_started(scene):
 
         await asyncio.gather(*map(one, range(4)))
 
-    assert scene.run(program).endswith("TimeoutError: no answer")
+    assert "TimeoutError: no answer" in scene.run(program, **STUCK)
     assert scene.effects == ["try 0"]
 
 
