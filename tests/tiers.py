@@ -52,6 +52,7 @@ LONG_FILES = {
     TESTS / name
     for name in (
         "incidents/test_incidents.py",
+        "integration/storage/test_baseline_data.py",
         "integration/storage/test_busy_service.py",
         "sdk/durable/test_waiting_parents.py",
         "simulator/test_search.py",

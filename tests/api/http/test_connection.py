@@ -30,7 +30,7 @@ QUEUED = 32  # pipelined requests that aiohttp parses ahead
 def large_page(monkeypatch: pytest.MonkeyPatch) -> None:
     """Serve 250 KB at /openapi.json without generating the document."""
     page = Page(200, "application/json", b"{}".ljust(250_000))
-    monkeypatch.setattr(OpenApiPages, "_render", lambda _: (page, page))
+    monkeypatch.setattr(OpenApiPages, "_render", lambda _, content_type: page)
 
 
 def envelope(answer: bytes) -> dict[str, str]:
