@@ -168,6 +168,8 @@ def test_other_work_and_held_resources_put_off_the_pause(scene, agents, memory_s
             options = {"max": 1} if work == "slots" else {"limit": "1", "reserve": "0.0004"}
             async with getattr(scene.client, work)(scene.name, **options):
                 await until(lambda: "cannot pause, because its code holds" in caplog.text)
+                await scene.act("done")  # here, because the job may pause as soon as the release has begun
+            return
         await scene.act("done")
 
     scene.start(lambda: asyncio.gather(agents.queue("slow"), other()), pause_after=0.2)
