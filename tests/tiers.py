@@ -98,10 +98,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     tier = config.getoption("--tier")
-    if tier == "commit" and collection_path.match("test_*.py"):
-        file = collection_path.relative_to(config.rootpath).as_posix()
-        return None if any(re.match(pattern.partition("::")[0], file) for pattern in COMMIT_TIER) else True
+    if tier == "commit" and collection_path.is_relative_to(config.rootpath):
+        return True if _is_outside_commit_tier(collection_path, config.rootpath) else None
     return True if tier == "fast" and _is_slow(collection_path) else None
+
+
+def _is_outside_commit_tier(path: Path, root: Path) -> bool:
+    """Whole folders are left out too, because their `conftest.py` may import a package that the tier lacks."""
+    name = path.relative_to(root).as_posix()
+    if path.is_dir():
+        return path.parent == root / "tests" and not any(pattern.startswith(f"{name}/") for pattern in COMMIT_TIER)
+    return path.match("test_*.py") and not any(re.match(pattern.partition("::")[0], name) for pattern in COMMIT_TIER)
 
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis scans all modules for constants, which takes seconds
