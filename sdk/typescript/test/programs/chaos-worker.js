@@ -17,9 +17,8 @@ import {
   TimeoutError,
   UnavailableError,
 } from 'runstate-cluster-sdk';
-import { HANDLER } from '../../dist/operations/durable/history/rules.js';
+import { FORMAT, HANDLER } from '../../dist/operations/durable/history/rules.js';
 import { routines } from '../../dist/operations/durable/state/routines.js';
-import { FORMAT } from '../../dist/operations/durable/history/rules.js';
 
 // These match the Python workers.
 const EXPECTED_ERRORS = [UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError];
@@ -281,6 +280,7 @@ async function rounds(kind, lane, work) {
 
 // Serving outlasts the rounds, whose last jobs may have no other worker left. The process must then exit by itself.
 process.on('SIGTERM', () => (stopping = true));
+const durable = durableRounds(); // before `serve`, which takes the queues that exist
 const roundsEnded = new AbortController();
 await Promise.all([
   rs.serve({ signal: roundsEnded.signal, handleSignals: false }),
@@ -289,6 +289,6 @@ await Promise.all([
     rounds('queue in Node', 1, runJob),
     rounds('gather in Node', 0, gatherPages),
     rounds('stacks in Node', 0, callStack),
-    ...durableRounds(),
+    ...durable,
   ]).then(() => roundsEnded.abort()),
 ]);
