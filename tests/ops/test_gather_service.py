@@ -172,7 +172,7 @@ def test_the_released_service_keeps_running_while_its_cluster_is_upgraded_and_ra
             node.tree, node.command = released
         environment = cluster.start().space().environ() | {"RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}
         wait(lambda: supported_levels(cluster) == [LAST_LEVEL] * 3, "three released nodes")
-        running = Service(environment, tmp_path, provider, block.ports[0], cleanup, released.tree)
+        running = Service(environment, tmp_path, provider, block.ports[0], cleanup, released.tree, GATHER_SERVICE)
         cluster.programs += [running.start_worker("worker"), running.start_web()]
         customers = Customers(running.url)
         cleanup.enter_context(customers.http)
