@@ -42,6 +42,26 @@ class Origin:
     job_ids: frozenset[str] = frozenset()
 
     @property
+    def keys_sends_by_input(self) -> bool:
+        """Whether the input alone was the key of a job that it has sent to an agent."""
+        return self.format < 6
+
+    @property
+    def keys_once_by_arguments(self) -> bool:
+        """Whether the keys of its `once` calls omit a framework's context and a function's captured values."""
+        return self.format < 6
+
+    @property
+    def lacks_pool_calls(self) -> bool:
+        """Whether it has no records of the calls in a thread pool, unless its queue asked for them."""
+        return self.format < 6
+
+    @property
+    def has_bare_meter_calls(self) -> bool:
+        """Whether it may have used `meter.call` outside a step, which every replay repeats."""
+        return self.format < 6
+
+    @property
     def lacks_results(self) -> bool:
         """Whether a wait for a job may have returned without a record. All waits for a job then share one count."""
         return self.format < 5

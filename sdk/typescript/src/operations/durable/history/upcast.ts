@@ -30,6 +30,21 @@ export class Origin {
     readonly jobIds: ReadonlySet<string> = new Set(),
   ) {}
 
+  /** Whether the input alone was the key of a job that it has sent to an agent. */
+  get keysSendsByInput(): boolean {
+    return this.format < 6;
+  }
+
+  /** Whether the keys of its `once` calls omit a framework's context. */
+  get keysOnceByArguments(): boolean {
+    return this.format < 6;
+  }
+
+  /** Whether it may have used `meter.call` outside a step, which every replay repeats. */
+  get hasBareMeterCalls(): boolean {
+    return this.format < 6;
+  }
+
   /** Whether a wait for a job may have returned without a record. All waits for a job then share one count. */
   get lacksResults(): boolean {
     return this.format < 5;
