@@ -15,6 +15,7 @@ import pytest
 from chaos.harness.builds import ROOT, baseline_commit, baseline_commits, unpack_baseline
 
 RELEASED_LEVELS = sorted(baseline_commits())
+LAST_LEVEL = RELEASED_LEVELS[-1]
 TREES = ROOT / "build/baselines"
 
 

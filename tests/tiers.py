@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import is_hypothesis_test, settings
 
-from tests.earlier_build import RELEASED_LEVELS, baseline_id
+from tests.earlier_build import LAST_LEVEL, baseline_id
 
 TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
@@ -32,7 +32,6 @@ SLOW_FOLDERS = {
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
 SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
-LAST_LEVEL = RELEASED_LEVELS[-1]
 COSTLY_SDK_TESTS = [
     "durable/test_released.py",  # the fast tier has the last release
     "durable/test_waiting_parents.py",

@@ -27,16 +27,17 @@ def below_served_level(level: int) -> str:
 def operations_towards(store: Store, level: int) -> list[bytes]:
     """Return the operations of the next entry on the way to a level that all members support.
 
+    The first raises the level, and each further one turns `autoPurge` off in a space.
     They depend only on the state, so a new leader continues where the last one has stopped.
     """
-    unprotected = spaces_to_protect(store)
+    unprotected = _spaces_to_protect(store)
     if not unprotected:
         return [_raise_to(store, level)]
     changes = [_encode("spaces.change", {"spaceId": one, "settings": {"autoPurge": False}}) for one in unprotected]
     return [_raise_to(store, max(level_of(store), 2)), *changes]  # level 1 lacks the setting
 
 
-def spaces_to_protect(store: Store) -> list[str]:
+def _spaces_to_protect(store: Store) -> list[str]:
     """Return the IDs of the spaces in which the next entry turns `autoPurge` off.
 
     The first entry has all that are nearly full, because their purges could begin right after it.

@@ -21,7 +21,7 @@ from chaos.harness.load.work import ALL_CLIENTS
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import RELEASED_LEVELS, baseline_tree
+from tests.earlier_build import LAST_LEVEL, baseline_tree
 from tests.integration.support import order_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -32,7 +32,6 @@ class Build(NamedTuple):
     command: Sequence[str] = Node.command
 
 
-LAST_LEVEL = RELEASED_LEVELS[-1]
 THIS = Build(ROOT)
 NEXT = Build(ROOT, ("-m", "tests.integration.support.next_build"))
 NEXT_LEVEL = {"featureLevel": FEATURE_LEVEL + 1}

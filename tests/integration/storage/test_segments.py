@@ -18,8 +18,9 @@ from runstate_cluster.storage.segments.layout import SEGMENT
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
 from runstate_statemachine.core.declarations import OPERATIONS
 from tests.cluster.support.service_requests import ServiceRequests
+from tests.earlier_build import LAST_LEVEL
 from tests.integration.failover.test_kill import SHORT_LOG
-from tests.integration.operations.test_upgrade import LAST_LEVEL, THIS, baseline, check_refuses_to_start, give
+from tests.integration.operations.test_upgrade import THIS, baseline, check_refuses_to_start, give
 from tests.integration.storage.test_backup import back_up, restored
 from tests.integration.storage.test_snapshots import check_images, restart_each_after_its_crash
 

@@ -9,7 +9,7 @@ from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.runtime.interfaces import TransportPort
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.membership.raising import operations_towards, spaces_to_protect
+from runstate_statemachine.membership.raising import operations_towards
 from runstate_statemachine.schema.log_entry import LOWEST_SERVED_LEVEL
 
 log = logging.getLogger("cluster.core")
@@ -40,15 +40,16 @@ class LevelRaiser:
         level = self._agreed_level()
         if level <= current or level < LOWEST_SERVED_LEVEL:
             return
-        if spaces := spaces_to_protect(self._machine.store):
+        operations = operations_towards(self._machine.store, level)
+        if protected_spaces := len(operations) - 1:
             log.warning(
                 "turning autoPurge off in %d spaces, so that raising the feature level deletes none of their ended "
                 "runs; to turn it on, run `runstate space change ID --auto-purge on`",
-                len(spaces),
+                protected_spaces,
             )
         else:
             log.info("raising the feature level from %d to %d; older releases can no longer run", current, level)
-        self._proposed_index = self._queue.append_internal(operations_towards(self._machine.store, level))
+        self._proposed_index = self._queue.append_internal(operations)
 
     def _agreed_level(self) -> int:
         """Return the highest level that the members allow, or 0.
