@@ -22,6 +22,7 @@ from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.builds import Decline
 from runstate_statemachine.primitives.queues.causes import ErrorSource, FailureCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
+from runstate_statemachine.primitives.queues.operations import keyed_tasks
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
     CANCELLED,
@@ -294,7 +295,8 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
     """Acknowledge a message or task as successfully processed.
 
     For a task, `result.payload` becomes the outcome. For a plain message, `result` is ignored. If `finishScopeId` is
-    the message's run or an ancestor, that run is completed in the same operation.
+    the message's run or an ancestor, that run is completed in the same operation. A top-level run stays active
+    while a descendant with a key has an unfinished task.
     """
     return _complete(context, request)
 
@@ -309,9 +311,14 @@ def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
         )
         if request.finish_scope_id is not None and request.finish_scope_id in message.path:
             run = runs.find(context, request.finish_scope_id)
-            if runs.effective(context, run) == runs.ACTIVE:
+            if runs.effective(context, run) == runs.ACTIVE and not _serves_others(context, run):
                 runs.end(context, run, runs.COMPLETED)
     return settled_response(message)
+
+
+def _serves_others(context: Context, run: runs.Run) -> bool:
+    """The SDKs check this when a handler finishes its worker's run, but another request may have arrived since."""
+    return context.feature_level >= 9 and run.parent_id is None and keyed_tasks.has_unfinished(context, run)
 
 
 @operation(
