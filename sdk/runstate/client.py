@@ -28,8 +28,9 @@ from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
 from runstate.verbs.durable.asking import QuestionVerbs
 from runstate.verbs.once.decorator import OnceFunction, once
+from runstate.verbs.owners import UseBlock
 from runstate.verbs.queues.decorators import QueueVerbs
-from runstate.verbs.runs import Run, Use
+from runstate.verbs.runs import Run
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs
 from runstate.verbs.watching import WatchVerbs
@@ -209,6 +210,9 @@ class Runstate(
         """Cancel the run, so that no new work starts in it or in its descendants.
 
         Running work is not cancelled, but its `context().signal` is set. Stopping a run again has no effect.
+
+        Raises:
+            NonRetryableError: A handler would end its worker's run while a child with a key has an unfinished job.
         """
         run_sync(self._run.current().end("cancel"))
 
@@ -326,15 +330,15 @@ def use(run: Runstate) -> AbstractContextManager[Runstate]:
     client from `run()` or `child()` stay in their own. The handler of a job that is sent in the block runs under the
     same `use`.
 
-    The current run is a context variable. New tasks inherit it, but a thread that you start does not. An async
-    function or a generator takes the run that is current when it starts to execute.
+    The current run is a context variable. New tasks and the work of a `ThreadPoolExecutor` inherit it, but a plain
+    thread does not. An async function or a generator takes the run that is current when it starts to execute.
 
     Args:
         run: A client, usually from `child()` or `run()`. The block yields it.
 
     Raises:
-        ConfigError: `run` is not a `Runstate`. Also raised by a call in the block if its client has another space, or
-            no endpoint in common with `run`.
+        ConfigError: `run` is not a `Runstate`, or a synchronous FastAPI dependency or stream would yield in the block.
+            Also raised by a call in the block if its client has another space, or no endpoint in common with `run`.
 
     Example:
         with runstate.use(runstate.child("research", key=request_id, tags={"customer": "acme"})):
@@ -342,4 +346,4 @@ def use(run: Runstate) -> AbstractContextManager[Runstate]:
     """
     if not isinstance(run, Runstate):
         raise ConfigError(f"use: expected a client from child(), run(name) or run(id=...), not {run!r:.80}")
-    return Use(run._run, run)
+    return UseBlock(run._run, run)

@@ -25,7 +25,9 @@ from typing import Any
 from runstate import _native
 from runstate._operations.billing.spending import read_run_total
 from runstate._operations.call_tracking import call_variable
-from runstate._operations.job_context import job_in
+from runstate._operations.durable.state.routines import ROUTINE
+from runstate._operations.job_context import JOB, JobContext, job_in
+from runstate._operations.pool_work import POOL_JOB, is_settled
 from runstate._operations.purges import is_missing_run, purge_run
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
@@ -35,7 +37,7 @@ from runstate._runtime.timestamps import parse_deadline
 from runstate._session.cancellations import CancellationPoller, WatchedRun
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none, quote_segment
-from runstate.errors import ConfigError, ConflictError, NotFoundError, RunstateError, StoppedError
+from runstate.errors import ConfigError, ConflictError, NonRetryableError, NotFoundError, RunstateError, StoppedError
 from runstate.keys import check_name, hash_args
 from runstate.signals import AnyOf, Flag, Signal, call_in
 from runstate.units import Duration
@@ -47,8 +49,10 @@ WATCH_AFTER_SHARE = 0.2  # of that interval; the run is joined by then, and most
 _ID_SHAPE = re.compile(r"scp_[0-9a-f]+")
 
 USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
-
-_open_uses: set[Use[Any]] = set()  # of all threads and clients
+WORKER_RUN: ContextVar[Run | None] = ContextVar(
+    "runstate_worker_run", default=None
+)  # that the running job's worker serves
+POOL_USE: ContextVar[Use[Any] | None] = ContextVar("runstate_pool_use", default=None)  # of the pool work's submitter
 
 logger = logging.getLogger("runstate")
 
@@ -64,7 +68,13 @@ class Use[T]:
         self.run = run
         self.outer: Use[Any] | None = None
         self.exited_elsewhere = self._entered = False
+        self.has_exited = False
         self._value = value
+
+    @property
+    def is_of_job(self) -> bool:
+        """Whether a worker has created it for a job, rather than the program."""
+        return self._value is None
 
     def __enter__(self) -> T:
         if self._entered:
@@ -72,12 +82,11 @@ class Use[T]:
         self._entered = True
         self.outer = USE.get()
         self._token = USE.set(self)
-        _open_uses.add(self)
         self.run.space.session.has_requests = True
         return self._value
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        _open_uses.discard(self)
+        self.has_exited = True
         try:
             USE.reset(self._token)
         except ValueError:  # such as in the task that closes a dropped generator
@@ -86,18 +95,38 @@ class Use[T]:
                 report_once(
                     "a `use` block ended in another context than it began in, so code after a `yield` in it, and the "
                     "code that it yielded to, worked in the default run. Requests can then get each other's results "
-                    "and escape their budgets. FastAPI runs a plain `def` dependency or stream that way, so write "
-                    "`async def` there."
+                    "and escape their budgets. If a web framework runs this generator, define it with `async def`."
                 )
         del self._token  # it refers to the context
 
 
+def outlives_job() -> bool:
+    """Return whether the caller is work in a thread pool that has left its job. The job's run may end at any time."""
+    job = POOL_JOB.get()
+    if job is None or job is not JOB.get() or not is_settled(job) or ROUTINE.get() is not None:
+        return False
+    return USE.get() is POOL_USE.get()
+
+
 def used_run() -> Run | None:
     """Return the run of the innermost `use`, or None."""
-    use = USE.get()
+    use = None if outlives_job() else USE.get()
     while use is not None and use.exited_elsewhere:
         use = use.outer
     return None if use is None else use.run
+
+
+async def refuse_to_end_others(job: JobContext, run_id: str, verb: str) -> None:
+    """Raise NonRetryableError if this is the run of the job's worker, and its end would cancel other requests."""
+    if (served := WORKER_RUN.get()) is None or run_id != served.known_id:
+        return
+    query = {"exceptTaskId": job.delivery.message["taskId"]}
+    if (await job.delivery.space.request("GET", f"/scopes/{run_id}/keyed-tasks", query=query)).body["hasUnfinished"]:
+        raise NonRetryableError(
+            f"failed to {verb} run {run_id}: the worker serves that run, and its child runs have unfinished jobs, "
+            "which may be other customers'. To end only this job's request, send the job under `use`. To end them "
+            "all, do so outside a handler."
+        )
 
 
 def run_info(fields: Mapping[str, Any]) -> RunInfo:
@@ -190,7 +219,7 @@ class Run:
 
     def check_thread(self, what: str) -> Run:
         """Return this current run. Warn if `what`, whose result or cost depends on it, may be meant for another."""
-        if (_open_uses or self.space.session.has_requests) and self.follows_use and used_run() is None:
+        if self.space.session.has_requests and self.follows_use and used_run() is None:
             stray_threads.warn_if_stray(
                 f"{what} works in the default run, because its thread does not inherit the `use` of the code that "
                 "started it. Requests can then get each other's results and escape their budgets. "
@@ -334,10 +363,12 @@ class Run:
         """End the run, unless the client has already seen it end. `action` is "cancel" or "complete"."""
         cached = self._cached()
         if not (cached.flag.is_set() or is_checking()):
-            cached.end_requested = True
+            job = job_in(self.space)
             try:
                 run_id = (await self.info()).id
-                job = job_in(self.space)
+                if job is not None:
+                    await refuse_to_end_others(job, run_id, "finish" if action == "complete" else "stop")
+                cached.end_requested = True
                 if action == "complete" and job is not None and run_id in job.own_runs and not job.has_ended:
                     job.finished_runs.append(run_id)  # now it would cost the job its lease, and so its result
                 else:

@@ -26,6 +26,7 @@ from runstate.handles.diagnostics import RunDetails, fetch_run_details
 from runstate.handles.events import BlockingEventsAPI, join_types
 from runstate.verbs.durable.fake_job import fake_routine
 from runstate.verbs.events import RunEvent, emit, event_fields, run_event
+from runstate.verbs.owners import check_run
 from runstate.verbs.runs import Run, Verbs
 
 _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}
@@ -202,14 +203,14 @@ class WatchVerbs(Verbs):
         """
         if (fake := fake_routine()) is not None:
             return fake.emit(event_fields(type, data))
-        with (run := self._run.current().check_thread("emit")).monitor(), keeping_busy("emit"):
+        with (run := check_run(self._run.current(), "emit")).monitor(), keeping_busy("emit"):
             return run_sync(emit(run, event_fields(type, data)))
 
     async def aemit(self, type: str, data: object = None) -> str:
         """Async version of `emit`."""
         if (fake := fake_routine()) is not None:
             return fake.emit(event_fields(type, data))
-        with (run := self._run.current().check_thread("emit")).monitor(), keeping_busy("emit"):
+        with (run := check_run(self._run.current(), "emit")).monitor(), keeping_busy("emit"):
             return await run_async(emit(run, event_fields(type, data)))
 
     def status(self) -> RunStatus:

@@ -23,7 +23,7 @@ from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.nesting import is_instrumented_by, sending_for
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
-from runstate.verbs.lost_jobs import warn_if_late, warn_if_unrecorded
+from runstate.verbs.owners import check_job, warn_if_late, warn_if_unrecorded
 
 
 def _may_be_metered(request: Any) -> bool:
@@ -40,7 +40,10 @@ class _Transport:
 
     def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | EmbeddingCall | None:
         """Return the call that a durable job records, for a request whose body has been read."""
-        warn_if_unrecorded(f"a call of {self._metering.account.label}")
+        what = f"a call of {self._metering.account.label}"
+        with before_sending():
+            check_job(what)
+        warn_if_unrecorded(what)
         if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
         if not self._metering.records:

@@ -26,7 +26,7 @@ from runstate.units import Duration
 from runstate.verbs.context import context, use_context
 from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
 from runstate.verbs.jobs import Job, Question, asking_job, question_of, with_job
-from runstate.verbs.lost_jobs import refuse_wait
+from runstate.verbs.owners import check_job, refuse_wait, require_run
 from runstate.verbs.question_rows import list_questions, read_question
 from runstate.verbs.runs import Run, Verbs
 
@@ -65,6 +65,7 @@ async def aask(question: Any, *, timeout: Duration | None = None, notify: Notify
 
 
 async def _ask(question: Any, timeout: Duration | None, notify: Notify | None, *, blocking: bool) -> Any:
+    check_job("ask")
     if (routine := ROUTINE.get() or fake_routine()) is None:
         raise refuse_wait(
             "ask",
@@ -156,11 +157,11 @@ class QuestionVerbs(Verbs):
         Example:
             runstate.question(question_id).answer(True, by=user.email)
         """
-        return run_sync(_find(self._run.current().check_thread("question"), id))
+        return run_sync(_find(require_run(self._run.current(), "question"), id))
 
     async def aquestion(self, id: str) -> Question:
         """Async version of `question`."""
-        return await run_async(_find(self._run.current().check_thread("question"), id))
+        return await run_async(_find(require_run(self._run.current(), "question"), id))
 
     def questions(self, *, limit: int | None = None) -> list[Question]:
         """Return the open questions of all queues in the run and its child runs, oldest job first.
@@ -171,8 +172,8 @@ class QuestionVerbs(Verbs):
         Raises:
             AuthError: The API key lacks the permission `read`.
         """
-        return run_sync(_list(self._run.current().check_thread("questions"), limit))
+        return run_sync(_list(require_run(self._run.current(), "questions"), limit))
 
     async def aquestions(self, *, limit: int | None = None) -> list[Question]:
         """Async version of `questions`."""
-        return await run_async(_list(self._run.current().check_thread("questions"), limit))
+        return await run_async(_list(require_run(self._run.current(), "questions"), limit))

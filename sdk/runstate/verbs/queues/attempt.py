@@ -55,7 +55,7 @@ from runstate.verbs.queues.job_bills import open_bills
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import check_result
 from runstate.verbs.queues.retries import DEFAULT_BACKOFF, delay_fields
-from runstate.verbs.runs import Run
+from runstate.verbs.runs import WORKER_RUN, Run, refuse_to_end_others
 
 WATCH_SECONDS = 0.5  # between the checks of a durable attempt
 
@@ -89,6 +89,7 @@ class Attempt(CallHooks):
         self.lease = received.lease
         self._queue = queue
         self._run = run
+        WORKER_RUN.set(queue.run.current())  # the job's own `use` has not begun
         self._handler: Callable[[Any], Any] = queue.handler
         self._received = received
         self._job = job
@@ -313,8 +314,13 @@ class Attempt(CallHooks):
         """End the runs that the handler has finished. From now on, `finish` does that itself."""
         self._job.own_runs = frozenset()
         while self._job.finished_runs:
-            path = f"/scopes/{self._job.finished_runs.pop()}/complete"
-            await send_with_retries(partial(self._received.space.request, "POST", path), "failed to finish the run")
+            await send_with_retries(
+                partial(self._finish_run, self._job.finished_runs.pop()), "failed to finish the run"
+            )
+
+    async def _finish_run(self, run_id: str) -> None:
+        await refuse_to_end_others(self._job, run_id, "finish")  # a request may have arrived since the handler's call
+        await self._received.space.request("POST", f"/scopes/{run_id}/complete")
 
     def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
         return self._fail(error, {bill: bill.price_error(error) for bill in self.bills})

@@ -1,19 +1,18 @@
-"""Pass a durable job's context to thread pools: the default executor of the SDK's loop, and on request all others."""
+"""The default executor of the SDK's loop, which has enough threads for the synchronous tools of durable jobs."""
 
 from __future__ import annotations
 
-import concurrent.futures
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from functools import cache, partial, wraps
+from functools import partial
 from typing import Any, TypeVar
 
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import running_loop
 from runstate.units import check_count
-from runstate.verbs.lost_jobs import with_submitter, works_for_job
+from runstate.verbs.owners import install
 from runstate.verbs.queues.queue import Queue
 
 T = TypeVar("T")
@@ -39,29 +38,7 @@ class _ContextExecutor(ThreadPoolExecutor):
             return _fail_unless_exited(error)
 
 
-@cache
-def hook_thread_pools() -> None:
-    """Make every `ThreadPoolExecutor` pass on the context of a job whose queue has `thread_pools`.
-
-    The work of any other durable job only learns who has submitted it, so that a refused wait can fail it.
-
-    A framework's own pool is out of the program's reach, so this patches the class, once. `threading.Thread` stays as
-    it is, because a long-lived thread would keep the job that happened to start it.
-    """
-    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
-    pickling_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # a subclass from Python 3.14
-
-    @wraps(submit)
-    def submit_in_job(pool: ThreadPoolExecutor, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        if not works_for_job() or isinstance(pool, pickling_pool):
-            return submit(pool, function, *args, **kwargs)
-        work = partial(function, *args, **kwargs)
-        routine = ROUTINE.get()
-        if routine is not None and routine.execution.settings.thread_pools:
-            return submit(pool, partial(copy_context().run, work))
-        return submit(pool, with_submitter(work))
-
-    ThreadPoolExecutor.submit = submit_in_job  # type: ignore[method-assign,assignment]
+hook_thread_pools = install
 
 
 def _fail_unless_exited(error: RuntimeError) -> Future[Any]:

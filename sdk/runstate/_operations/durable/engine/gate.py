@@ -102,7 +102,10 @@ def _admit(call: DurableCall) -> None:
     """The call already counts as running, so no other thread can end the attempt between this check and its work."""
     routine = call.routine
     refuse_if_ended(call)
-    if routine.is_closed:
+    assert call.made is not None
+    # Such a call has found its routine just before the handler returned.
+    is_background = call.execution.is_outlived and call.made.kind in ("step", "model")
+    if routine.is_closed and not is_background:
         _warn_if_left_behind(call)
         raise call.interrupt()
     _check_attempt(call)

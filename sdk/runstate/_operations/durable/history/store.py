@@ -357,6 +357,10 @@ class Store:
         if self.stream is not None and self.stream.outbox.has_unsent:
             await self._post({}, lambda send: send())
 
+    def drop_writes(self) -> None:
+        """Write no further records."""
+        self._read_only = True
+
     def _enqueue(self, writes: Sequence[_Write]) -> Flag:
         if self._read_only:
             self.dropped_writes = self.dropped_writes + len(writes)

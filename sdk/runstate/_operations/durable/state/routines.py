@@ -28,6 +28,7 @@ from runstate._operations.durable.warnings.dates import DateWatch
 from runstate._operations.durable.warnings.divergence import Unmatched
 from runstate._operations.durable.warnings.tools import ToolWatch
 from runstate._operations.job_context import JobContext
+from runstate._operations.pool_work import POOL_JOB
 from runstate._operations.streams.choices import Choice
 from runstate._runtime import clock
 from runstate.signals import Flag, Signal, call_in
@@ -36,14 +37,24 @@ CheckMode = Literal["history", "result"]
 # How the function of a routine has ended by itself. A step has "failed" once no further try follows its error.
 Ending = Literal["returned", "raised", "failed"]
 
-ROUTINE: ContextVar[Routine | None] = call_variable("runstate_routine", None)
+_routine: ContextVar[Routine | None] = call_variable("runstate_routine", None)
 OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Pause.name`
 RUNNING: set[Execution] = set()  # the attempts of this process
 
 
+class _CurrentRoutine:
+    def get(self) -> Routine | None:
+        """Return the routine that records the caller's calls, or None."""
+        routine = _routine.get()
+        return None if routine is None or routine.execution.is_outlived else routine
+
+
+ROUTINE = _CurrentRoutine()
+
+
 def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
     """Return a block whose calls are not recorded."""
-    return setting(ROUTINE, None) if wanted and ROUTINE.get() is not None else nullcontext()
+    return setting(_routine, None) if wanted and ROUTINE.get() is not None else nullcontext()
 
 
 def keeping_busy(name: str, *, is_paid: bool = False) -> AbstractContextManager[None]:
@@ -75,7 +86,7 @@ class ExecutionSettings:
         repeatable_tools: The patterns of the tools that need not be steps.
         pause_seconds: After how long a job that only waits for other jobs pauses, or None.
         stream: What its jobs stream, or None.
-        thread_pools: Whether the work that a job submits to any thread pool belongs to that job.
+        thread_pools: Whether a job records the calls of the work that it submits to a thread pool, or None by default.
         is_hook: Whether the queue is the failure hook of another.
         has_undo: Whether the queue has a failure hook that undoes its steps.
     """
@@ -87,7 +98,7 @@ class ExecutionSettings:
     repeatable_tools: tuple[str, ...]
     pause_seconds: float | None = None
     stream: Choice | None = None
-    thread_pools: bool = False
+    thread_pools: bool | None = None
     is_hook: bool = False
     has_undo: bool = False
 
@@ -204,6 +215,11 @@ class Execution:
         """Whether the time for the branches beside a wait is up."""
         return self.now() >= self.end.closes_at
 
+    @property
+    def is_outlived(self) -> bool:
+        """Whether the caller is work in a thread pool whose job has succeeded. It continues without the history."""
+        return self.end.has_succeeded and self.check is None and POOL_JOB.get() is self.job
+
     def is_replaying(self) -> bool:
         """Return whether an unfinished step has records that it has yet to get."""
         with self.store.lock:
@@ -219,6 +235,8 @@ class Execution:
             has_written=self.store.has_written,
         )
         self.end.settle(decision)
+        if self.end.has_succeeded:  # the gate still admits a call that a thread pool had just begun
+            self.store.drop_writes()
         return decision.error
 
 
@@ -390,7 +408,7 @@ class Routine:
         execution = self.execution
         execution.routines.add(self)
         try:
-            with setting(ROUTINE, self), setting(ROUTINE_REFUSALS, self.refusals):
+            with setting(_routine, self), setting(ROUTINE_REFUSALS, self.refusals):
                 yield
         finally:
             execution.routines.discard(self)
