@@ -13,7 +13,7 @@ from runstate._operations.durable.engine import early_errors
 from runstate._operations.durable.engine.calls import DurableCall, Interrupted
 from runstate._operations.durable.history.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.state import restarts
+from runstate._operations.durable.state import restarts, streaming
 from runstate._operations.durable.state.attempt_end import HandlerEnd, Phase
 from runstate._operations.durable.state.identity import next_try, report_try
 from runstate._operations.durable.state.restarts import Restart
@@ -51,6 +51,7 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
             raise
     else:
         if await _result_stands(call):
+            streaming.show_result(call.execution, value)
             return value
     raise await _final_interrupt(call)
 

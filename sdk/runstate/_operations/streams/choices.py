@@ -17,9 +17,11 @@ class StreamContent(TypedDict, total=False):
     """What the stream of a queue's jobs has, besides their questions and `part` blocks.
 
     Attributes:
-        text: Whether it has the text of model calls. Defaults to `True`.
-        reasoning: Whether it has the reasoning that the provider shows. Defaults to `False`.
-        tools: `True`, or the names of the tools whose calls and results it has. Defaults to `False`.
+        text: Whether it has the text of streamed model calls, and a response that becomes the job's result. Defaults
+            to `True`.
+        reasoning: Whether it has the reasoning of streamed model calls. Defaults to `False`.
+        tools: The names of the tools whose calls and results it has, or `True` for all tools of streamed model calls.
+            Defaults to `False`.
     """
 
     text: bool
@@ -37,6 +39,9 @@ class Choice:
 
     def shows_tool(self, name: str) -> bool:
         return self.tools if isinstance(self.tools, bool) else name in self.tools
+
+    def only_named_tools(self) -> Choice:
+        return Choice(text=False, tools=self.tools is not True and self.tools)
 
 
 def parse_choice(stream: object) -> Choice | None:

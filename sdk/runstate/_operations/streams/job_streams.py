@@ -15,6 +15,7 @@ from runstate._operations.streams.call_parts import CallParts, ShownTool, short_
 from runstate._operations.streams.choices import Choice
 from runstate._operations.streams.outbox import Outbox, PartId
 from runstate._operations.streams.parts import Part
+from runstate.keys import hash_args
 
 
 class JobStream:
@@ -113,6 +114,11 @@ class JobStream:
             if count > counts[name]:
                 part.rewind()
             part.end()
+
+
+def hash_text(text: str) -> str:
+    """Whitespace does not count, because frameworks strip a response, and join its blocks in their own ways."""
+    return hash_args(["".join(text.split())])
 
 
 def _id_of(piece: Mapping[str, Any]) -> PartId:

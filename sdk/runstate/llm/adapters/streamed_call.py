@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.streams.call_parts import show_results
-from runstate._operations.streams.job_streams import JobStream
+from runstate._operations.streams.job_streams import JobStream, hash_text
 from runstate._operations.streams.parts import Part
 from runstate.llm.formats.fields import Json
 from runstate.llm.formats.reasoning import reasoning_in
@@ -18,20 +18,24 @@ from runstate.llm.usage import Api
 class StreamedCall:
     """One call, from its request to its record.
 
+    A call that asks its provider for no stream may be a guardrail's or a router's. It shows only the tools that the
+    program has named, and its text is withheld unless that becomes the job's result.
+
     Attributes:
         summary: That of the response.
         on_event: Takes the events of the response. What is not chosen is not even looked for.
     """
 
-    def __init__(self, routine: Routine, stream: JobStream, api: Api) -> None:
+    def __init__(self, routine: Routine, stream: JobStream, api: Api, *, asks_for_stream: bool = True) -> None:
         self._lock = routine.execution.store.lock
         self._stream = stream
         self._api = api
         self._parts = stream.new_call(routine.name, routine.number)
         self._reasoning: Part | None = None  # until text follows it
         self._has_reasoning = False
-        self.summary = Summary(api, self._parts.add("model") if stream.choice.text else None)
-        self.on_event: Callable[[Json], None] = self._add if stream.choice.reasoning else self.summary.add
+        self._choice = stream.choice if asks_for_stream else stream.choice.only_named_tools()
+        self.summary = Summary(api, self._parts.add("model") if self._choice.text else None)
+        self.on_event: Callable[[Json], None] = self._add if self._choice.reasoning else self.summary.add
 
     def begin(self, body: Json) -> None:
         """Note that the request is being sent, and show the results of tools that it has."""
@@ -46,9 +50,14 @@ class StreamedCall:
         with self._lock:
             if failed and not (is_cut_off and self._stream.keep_cut_off(self._parts)):
                 return None
-            if self._stream.choice.tools and not failed:
+            if self._choice.tools and not failed:
                 self._show_tools()
             return self._parts.id.key if self._stream.end_call(self._parts) else None
+
+    def withheld_fields(self) -> dict[str, str]:
+        """Return the field of the call's record by which the job's result can be recognized as its withheld text."""
+        is_withheld = self._stream.choice.text and not self._choice.text and self.summary.text.strip()
+        return {"withheldText": hash_text(self.summary.text)} if is_withheld else {}
 
     def withdraw(self) -> None:
         self._parts.clear()
@@ -67,7 +76,7 @@ class StreamedCall:
         """A call appears only when its response is complete, because its arguments may be cut off until then."""
         used_ids = {tool.id for tool in self._stream.tools()}
         for call, is_hosted in self.summary.tool_calls():
-            if self._stream.choice.shows_tool(call.name):
+            if self._choice.shows_tool(call.name):
                 tool = self._parts.add_tool(call, used_ids)
                 used_ids.add(tool.id)
                 if is_hosted:  # its result is no message of the program's, and may be encrypted

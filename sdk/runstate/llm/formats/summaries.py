@@ -80,6 +80,11 @@ class Summary:
         return {"text": text, "calls": calls, **marks} if text or calls else None
 
     @property
+    def text(self) -> str:
+        """The whole text of the first choice."""
+        return "".join(self._texts.get(0, ()))
+
+    @property
     def has_text(self) -> bool:
         return bool(self._texts)
 

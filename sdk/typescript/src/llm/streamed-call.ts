@@ -2,8 +2,8 @@
 
 import type { Routine } from '../operations/durable/state/routines.js';
 import { type CallParts, showResults } from '../operations/streams/call-parts.js';
-import { showsTool } from '../operations/streams/choices.js';
-import type { JobStream } from '../operations/streams/job-streams.js';
+import { type Choice, onlyNamedTools, showsTool } from '../operations/streams/choices.js';
+import { hashText, type JobStream } from '../operations/streams/job-streams.js';
 import type { Part } from '../operations/streams/parts.js';
 import type { Json } from './formats/fields.js';
 import { reasoningIn } from './formats/reasoning.js';
@@ -11,21 +11,28 @@ import { Summary } from './formats/summaries.js';
 import { latestResults } from './formats/tool-results.js';
 import type { Api } from './usage.js';
 
-/** One call, from its request to its record. What is not chosen is not even looked for. */
+/**
+ * One call, from its request to its record. What is not chosen is not even looked for.
+ *
+ * A call that asks its provider for no stream may be a guardrail's or a router's. It shows only the tools that the program
+ * has named, and its text is withheld unless that becomes the job's result.
+ */
 export class StreamedCall {
   readonly summary: Summary;
   readonly #stream: JobStream;
+  readonly #choice: Choice;
   readonly #api: Api;
   readonly #parts: CallParts;
   /** Until text follows it. */
   #reasoning: Part | undefined;
   #hasReasoning = false;
 
-  constructor({ name, number }: Routine, stream: JobStream, api: Api) {
+  constructor({ name, number }: Routine, stream: JobStream, api: Api, asksForStream = true) {
     this.#stream = stream;
+    this.#choice = asksForStream ? stream.choice : onlyNamedTools(stream.choice);
     this.#api = api;
     this.#parts = stream.newCall(name, number);
-    this.summary = new Summary(api, stream.choice.text ? this.#parts.add('model') : undefined);
+    this.summary = new Summary(api, this.#choice.text ? this.#parts.add('model') : undefined);
   }
 
   /** Notes that the request is being sent, and shows the results of tools that it has. */
@@ -37,7 +44,7 @@ export class StreamedCall {
 
   /** Reads a whole response, or the next event of a stream. */
   add(event: Json): void {
-    const text = this.#stream.choice.reasoning ? reasoningIn(this.#api, event, !this.#hasReasoning) : '';
+    const text = this.#choice.reasoning ? reasoningIn(this.#api, event, !this.#hasReasoning) : '';
     if (text !== '') {
       this.#hasReasoning = true;
       this.#reasoning ??= this.#parts.add('reasoning');
@@ -53,8 +60,14 @@ export class StreamedCall {
   /** Returns the key that the call's record must name, or `undefined` if nothing of the call may stay. */
   end({ failed, isCutOff }: { failed: boolean; isCutOff: boolean }): string | undefined {
     if (failed && !(isCutOff && this.#stream.keepCutOff(this.#parts))) return undefined;
-    if (this.#stream.choice.tools && !failed) this.#showTools();
+    if (this.#choice.tools && !failed) this.#showTools();
     return this.#stream.endCall(this.#parts) ? this.#parts.id.key : undefined;
+  }
+
+  /** Returns the field of the call's record by which the job's result can be recognized as its withheld text. */
+  withheldFields(): { withheldText?: string } {
+    const isWithheld = this.#stream.choice.text && !this.#choice.text && this.summary.text.trim() !== '';
+    return isWithheld ? { withheldText: hashText(this.summary.text) } : {};
   }
 
   withdraw(): void {
@@ -64,7 +77,7 @@ export class StreamedCall {
   /** A call appears only when its response is complete, because its arguments may be cut off until then. */
   #showTools(): void {
     const usedIds = new Set(this.#stream.tools().map(({ id }) => id));
-    for (const call of this.summary.toolCalls().filter(({ name }) => showsTool(this.#stream.choice, name))) {
+    for (const call of this.summary.toolCalls().filter(({ name }) => showsTool(this.#choice, name))) {
       const tool = this.#parts.addTool(call, usedIds);
       usedIds.add(tool.id);
       if (call.isHosted) tool.show(''); // its result is no message of the program's, and may be encrypted

@@ -1,4 +1,4 @@
-"""Open the stream of a durable job, and take over what earlier attempts have left in it."""
+"""Open the stream of a durable job, take over what earlier attempts have left in it, and add the job's result."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from runstate._operations.durable.history.rules import HANDLER
 from runstate._operations.durable.state.routines import Execution
 from runstate._operations.streams.choices import Choice
-from runstate._operations.streams.job_streams import JobStream
+from runstate._operations.streams.job_streams import JobStream, hash_text
 from runstate._operations.streams.outbox import Outbox
 
 
@@ -33,6 +33,22 @@ async def resume(execution: Execution) -> None:
         store.stream.resume(pieces, recorded, routines)
     if not pieces or "retryOf" in execution.job.delivery.message:
         store.stream.outbox.open()
+
+
+def show_result(execution: Execution, result: object) -> None:
+    """Show a handler's result if it is the withheld text of a response, which an earlier attempt may have received.
+
+    No record names this part, so if the job does not succeed after all, its next attempt resets it.
+    """
+    store = execution.store
+    if store.stream is None or execution.check or not isinstance(result, str):
+        return
+    digest = hash_text(result)
+    with store.lock:
+        calls = (each for each in store.history.records_with("withheldText") if each.body["withheldText"] == digest)
+        if (call := next(calls, None)) is not None:
+            step = next((each.name for each in store.history.records_with("key") if each.number == call.parent), "")
+            store.stream.new_call(step, call.parent).add("model").set(result)
 
 
 async def _read_own(execution: Execution) -> list[Mapping[str, Any]]:

@@ -69,6 +69,11 @@ export class Summary {
     return text || calls.length > 0 ? { text, calls, ...(shortened && { shortened }) } : undefined;
   }
 
+  /** The whole text of the first choice. */
+  get text(): string {
+    return this.#texts.get(0) ?? '';
+  }
+
   get hasText(): boolean {
     return this.#texts.size > 0;
   }

@@ -13,6 +13,7 @@ import { Pauser } from './other-jobs/pauses.js';
 import { Region, regions } from './state/regions.js';
 import { limitRestart, Restart } from './state/restarts.js';
 import { type Execution, Routine, runningAttempts } from './state/routines.js';
+import { showResult } from './state/streaming.js';
 import { HANDLER, type HistoryRecord, isStart } from './history/rules.js';
 import { afterError, endsAttempt, isFinal, runFunction } from './tries.js';
 import { warnOfIdleMeters } from './warnings/idle-meters.js';
@@ -46,6 +47,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (!job.signal.aborted) await store.flushed;
   if (outcome.status === 'fulfilled' && end.hasSucceeded) {
     warnOfIdleMeters(execution);
+    showResult(execution, outcome.value);
     return outcome.value;
   }
   job.signal.throwIfAborted();

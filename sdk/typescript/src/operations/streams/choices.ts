@@ -10,11 +10,11 @@ export const unstreamed = callStorage<true>();
 
 /** What the stream of a queue's jobs has, besides their questions and `part` blocks. */
 export interface StreamContent {
-  /** Whether it has the text of model calls. Defaults to true. */
+  /** Whether it has the text of streamed model calls, and a response that becomes the job's result. Defaults to true. */
   text?: boolean | undefined;
-  /** Whether it has the reasoning that the provider shows. Defaults to false. */
+  /** Whether it has the reasoning of streamed model calls. Defaults to false. */
   reasoning?: boolean | undefined;
-  /** `true`, or the names of the tools whose calls and results it has. Defaults to false. */
+  /** The names of the tools whose calls and results it has, or `true` for all tools of streamed calls. Defaults to false. */
   tools?: boolean | readonly string[] | undefined;
 }
 
@@ -46,6 +46,10 @@ export function parseChoice(stream: boolean | StreamContent): Choice | undefined
 
 export function showsTool({ tools }: Choice, name: string): boolean {
   return typeof tools === 'boolean' ? tools : tools.has(name);
+}
+
+export function onlyNamedTools({ tools }: Choice): Choice {
+  return { text: false, reasoning: false, tools: tools !== true && tools };
 }
 
 function parseTools(tools: unknown): Choice['tools'] {

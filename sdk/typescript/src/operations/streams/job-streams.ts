@@ -6,6 +6,7 @@
  */
 
 import { randomBytes } from 'node:crypto';
+import { hashArguments } from '../../keys.js';
 import type { Wire } from '../../transport/routes.js';
 import { CallParts, shortName, type ShownTool } from './call-parts.js';
 import type { Choice } from './choices.js';
@@ -119,6 +120,11 @@ export class JobStream {
   #namedIn(routine: number): Map<string, Part> {
     return this.#named.getOrInsertComputed(routine, () => new Map());
   }
+}
+
+/** Whitespace does not count, because frameworks strip a response, and join its blocks in their own ways. */
+export function hashText(text: string): string {
+  return hashArguments([text.replace(/\s+/g, '')]);
 }
 
 /** Returns each part of the worker's that has text. */

@@ -1,8 +1,8 @@
-/** Opens the stream of a durable job, and takes over what earlier attempts have left in it. */
+/** Opens the stream of a durable job, takes over what earlier attempts have left in it, and adds the job's result. */
 
 import type { Wire } from '../../../transport/routes.js';
 import type { Choice } from '../../streams/choices.js';
-import { JobStream } from '../../streams/job-streams.js';
+import { hashText, JobStream } from '../../streams/job-streams.js';
 import { Outbox } from '../../streams/outbox.js';
 import type { Execution } from './routines.js';
 import { HANDLER } from '../history/rules.js';
@@ -23,6 +23,20 @@ export async function resumeStream(execution: Execution): Promise<void> {
   const routines = new Set([HANDLER, ...history.recordsWith('key').map(({ number }) => number)]);
   stream.resume(pieces, recorded, routines);
   if (pieces.length === 0 || execution.job.delivery.message.retryOf) stream.outbox.open();
+}
+
+/**
+ * Shows a handler's result if it is the withheld text of a response, which an earlier attempt may have received.
+ *
+ * No record names this part, so if the job does not succeed after all, its next attempt resets it.
+ */
+export function showResult({ store: { stream, history }, check }: Execution, result: unknown): void {
+  if (stream === undefined || check || typeof result !== 'string') return;
+  const digest = hashText(result);
+  const call = history.recordsWith('withheldText').find(({ body }) => body.withheldText === digest);
+  if (call === undefined) return;
+  const step = history.recordsWith('key').find(({ number }) => number === call.parent)?.name ?? '';
+  stream.newCall(step, call.parent).add('model').set(result);
 }
 
 /** Returns the job's own pieces. An imported job has none, and its page has an error instead. */
