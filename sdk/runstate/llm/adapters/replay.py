@@ -71,13 +71,14 @@ class RecordedCall:
         self._call = DurableCall(routine, blocking=blocking)
         self._http, self._api, self._request = http, identity.api, request
         self._body, self._prepare = body, prepare
-        self._streams = bool(body.get("stream")) or ":stream" in request.url.path
+        self._streams = bool(body.get("stream")) or ":stream" in request.url.path or request.url.path.endswith("-stream")
         self._model = text_at(body, "model")
         self._exchange: Exchange | None = None
         self._began_at = 0.0
         self._content = bytearray()
-        stream = self._call.store.stream
-        self._shown = None if stream is None or UNSTREAMED.get() else StreamedCall(routine, stream, identity.api)
+        self._shown: StreamedCall | None = None
+        if (stream := self._call.store.stream) is not None and not UNSTREAMED.get():
+            self._shown = StreamedCall(routine, stream, identity.api, asks_for_stream=self._streams)
         self._summary = Summary(identity.api) if self._shown is None else self._shown.summary
         self._passed = 0
         self._cut_after: float | None = None  # the seconds after which an agent closed its stream
@@ -287,6 +288,8 @@ class RecordedCall:
         """Let the call's record name its parts, or else reset them."""
         if self._shown is not None and (key := self._shown.end(failed=failed, is_cut_off="aborted" in self._fields)):
             self._fields["streamPart"] = key
+        if self._shown is not None and not failed:
+            self._fields |= self._shown.withheld_fields()
         self._withdraw_text()
 
     def _withdraw_text(self) -> None:

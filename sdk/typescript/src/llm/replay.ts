@@ -125,7 +125,8 @@ export class RecordedCall implements Recorder, OpenStream {
     this.#routine = routine;
     this.#request = request;
     const { stream } = routine.execution.store;
-    this.#shown = stream && !unstreamed.getStore() ? new StreamedCall(routine, stream, request.api) : undefined;
+    this.#streams = Boolean(body.stream) || /:stream|-stream$/.test(request.path);
+    if (stream && !unstreamed.getStore()) this.#shown = new StreamedCall(routine, stream, request.api, this.#streams);
     this.#summary = this.#shown?.summary ?? new Summary(request.api);
     const { request: hash, conversations, tools, parts } = identity;
     routine.tools.unrecorded(identity.returns).forEach((names) => warnOfTools(routine, names));
@@ -135,7 +136,6 @@ export class RecordedCall implements Recorder, OpenStream {
     const date = this.#match.record ? undefined : routine.execution.dates.findUnexplained(identity.userTexts());
     if (date) routine.warnIfReplayed('date', () => warnOfDate(routine, date));
     this.#call = routine.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
-    this.#streams = Boolean(body.stream) || request.path.includes(':stream');
   }
 
   /** Returns the recorded response, or else sends the request. An abort is recorded, so a replay ignores the signal. */
@@ -347,9 +347,10 @@ export class RecordedCall implements Recorder, OpenStream {
   /** Resets the parts of a call that has no answer in the history. Returns the fields that name any other parts. */
   #endPart(failed: boolean): Body {
     const streamPart = this.#shown?.end({ failed, isCutOff: this.isAborted() });
-    if (streamPart !== undefined) return { streamPart };
+    const withheld = failed ? undefined : this.#shown?.withheldFields();
+    if (streamPart !== undefined) return { streamPart, ...withheld };
     if (!this.#routine.execution.job.signal.aborted) this.#shown?.withdraw(); // a job that was stopped keeps its text
-    return {};
+    return { ...withheld };
   }
 
   async #record(known: Body, thrown?: { error: unknown }, failed = false): Promise<Body> {
