@@ -13,6 +13,7 @@ from enum import Enum, IntEnum, auto
 from typing import Any, Protocol
 from weakref import WeakSet
 
+from runstate._operations.durable.history.upcast import Origin
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import frame_leases
 from runstate._runtime.timestamps import from_rfc3339
@@ -107,6 +108,7 @@ class JobContext:
         fails_at_cap: Whether its queue has `fail_at_cap=True`.
         streams: Whether its queue has `stream=True`.
         remedy: What the job's error should add if the handler's own error fails the attempt, or "".
+        origin: The rules under which the job began. They also apply to its unrecorded calls, such as those in `once`.
     """
 
     def __init__(self, delivery: Delivery, slots: Slots, unpaid: set[Any]) -> None:
@@ -122,6 +124,7 @@ class JobContext:
         self.fails_at_cap = False
         self.streams = False
         self.remedy = ""
+        self.origin = Origin()
         self._slots = slots
         self._refused: set[Lease] = set()
         self._reopened: set[tuple[str, str]] = set()

@@ -103,6 +103,7 @@ class HeldKey:
         body, identity = {**target, "token": grant["token"]}, (target["key"], grant["generation"])
         self.lease = Lease(label, space.id, "/once/renew", body, seconds, sent_at, grant["leaseExpiresAt"], identity)
         self.lease.grace_seconds = outage_grace(space)
+        self.lease.work_id = grant["workId"]
 
     async def read_last_error(self) -> None:
         """Fetch the last error, and its count of attempts that never started."""

@@ -82,6 +82,7 @@ class Lease:
         self.identity = identity
         self.grant_ids: Sequence[str] = ()  # the pool grants that were acquired with a delivery, and end with it
         self.message_id: str | None = None  # set for a delivery, which can be cancelled
+        self.work_id: str | None = None  # set for a `once` key, whose holders share it until there is a result
         self.finishing = False  # the request that ends it is under way, and only its response can show a loss
         self.grace_seconds = 0.0  # how long its work continues after `deadline`, unless the cluster rejects it
         self.sent_at = sent_at

@@ -11,7 +11,7 @@ from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate._transport.encoding import quote_segment
 from runstate.errors import ConfigError, NotFoundError, ValidationError
-from runstate.verbs.runs import Verbs
+from runstate.verbs.runs import Run, Verbs
 
 
 class Within:
@@ -24,17 +24,22 @@ class Within:
         run_id: The ID of the run, once the job has passed the check.
     """
 
-    def __init__(self, space: Space, client: object) -> None:
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self.run_id: str | None = None
+
+    @classmethod
+    def of_client(cls, space: Space, client: object) -> Within:
         """Validate the argument `within` without sending a request. Raises ConfigError."""
         if not isinstance(client, Verbs):
             raise ConfigError(
                 f"within: expected a client from child(), run(name) or run(id=...), not {client!r:.80}; "
                 "if the user has no run, refuse the request"
             )
-        self._run = client._run.current()
-        if self._run.space is not space and not space.is_same(self._run.space):
+        run = client._run.current()
+        if run.space is not space and not space.is_same(run.space):
             raise ConfigError("within: the run is in another space or cluster than the queue; get both from one client")
-        self.run_id: str | None = None
+        return cls(run)
 
     async def check(self, space: Space, job_id: str) -> Mapping[str, Any] | None:
         """Return the job if this call had to read it. Raises the same NotFoundError for a missing or a foreign job."""
@@ -76,6 +81,6 @@ class Within:
 def _not_found(job_id: str) -> NotFoundError:
     return NotFoundError(
         f"job {job_id!r:.80} not found in this run or its child runs: the ID is wrong, the job belongs to another run, "
-        "or it has been deleted. Check the ID and within=.",
+        "or it has been deleted. Check the ID, and within=, which defaults to the run of `use`.",
         status=404,
     )

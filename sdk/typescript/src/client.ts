@@ -45,6 +45,7 @@ import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import type { Question } from './verbs/jobs.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import type { QuestionsOptions } from './verbs/questions.js';
+import { asUseBlock } from './verbs/queues/job-keys.js';
 import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb } from './verbs/queues/queue.js';
 import { register } from './verbs/queues/redefinitions.js';
 import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs/queues/replay-check.js';
@@ -197,7 +198,9 @@ export class Runstate implements AsyncDisposable {
   /**
    * Defines a durable queue with the defaults that an agent needs.
    *
-   * Its jobs resume after any restart. It differs from `queue` with `durable: true` only in its defaults.
+   * Its jobs resume after any restart. It differs from `queue` with `durable: true` only in its defaults. Above all, each
+   * send is a new job, unless it has a key or the agent has `key` or `ttl`. Producers apply that rule, so they too must
+   * define it with `agent`.
    *
    * @example
    * const research = runstate.agent('researchers', async (topic: string) => takeNotes(topic));
@@ -473,7 +476,7 @@ export class Runstate implements AsyncDisposable {
       throw new ConfigError(`use: expected a client, such as child(name) or run({ id }) returns, not ${show(run)}`);
     }
     checkFunction(fn, 'use');
-    return usedRun.run(run.#run, fn);
+    return usedRun.run(run.#run, asUseBlock, fn);
   }
 
   /**

@@ -14,6 +14,7 @@ EVERY_OPTION = {
     "partition": "acme",
     "per_partition": 2,
     "unstreamed": True,
+    "input_hash": "3f9a" * 8,
     **TRACE,
 }
 

@@ -52,7 +52,7 @@ time_zone totals traceparent transient turn type uncharged undelivered under unh
 unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
 build decline declined_by declined_head_id error_source leftovers needs_build other_bytes recorded_by refuses_copies
 failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans skip_sub_agents undo undoes
-undone unstreamed
+undone unstreamed input_hash same_submission
 """
 
 _KINDS = {
@@ -110,7 +110,7 @@ _KINDS_BY_SOURCE = {
     "histories": _HISTORY_KINDS,
     "history_messages": _HISTORY_KINDS,
     "history_records": _HISTORY_KINDS,
-    "holds": {"key": Kind.PUBLIC, "run_purged": Kind.PUBLIC},
+    "holds": {"key": Kind.PUBLIC, "run_purged": Kind.PUBLIC, "note": Kind.PAYLOAD},
     "idempotency": {"body": Kind.JSON} | dict.fromkeys(("discarded", "duplicate", "scope_ids"), Kind.PUBLIC),
     "idempotency_acknowledged": {"bits": Kind.BINARY, "session": Kind.SECRET},
     "idempotency_fences": {"retry_from": Kind.PUBLIC},

@@ -84,6 +84,7 @@ class Check:
 
     async def load(self) -> None:
         await run_async(self.store.load())
+        self.job.origin = self.store.origin
         self.store.job_id = await run_async(find_job_id(self.job, self.store))
 
     async def run(self, mode: CheckMode, handler: Callable[[Execution], Awaitable[Any]]) -> Finding:

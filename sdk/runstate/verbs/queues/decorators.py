@@ -245,7 +245,8 @@ class QueueVerbs(Verbs):
     ) -> Any:
         """Define a durable queue with the defaults that an agent needs.
 
-        It differs from `queue(durable=True)` only in its defaults.
+        It differs from `queue(durable=True)` only in its defaults. Above all, each send is a new job, unless it has a
+        key or the agent has `key=` or `ttl=`. Producers apply that rule, so they too must define it with `agent`.
 
         Args:
             name: The queue's name.
@@ -436,7 +437,7 @@ def _warn_if_history_expires(queue: Queue[Any, Any]) -> None:
     if durable is not None and ttl_ms is not None and ttl_ms + KEPT_AFTER_TTL_MS < (durable.keep_ms or 0):
         report_once(
             f"queue {queue.name!r}: ttl= deletes each job with its history before keep_history= has passed. Omit ttl= "
-            "or make it at least as long, and give each request an input or a key= of its own, such as its ID."
+            "or make it at least as long."
         )
 
 

@@ -37,14 +37,14 @@ class Option:
 
 
 def _has_default_key(job: Job) -> bool:
-    found = re.fullmatch(r"(.*):[0-9a-f]{32}", job["taskKey"])
-    return found is not None and work_key(found[1], [job["payload"]]) == job["taskKey"]
+    found = re.fullmatch(r"((.*):[0-9a-f]{32})(-[0-9a-f]+)?", job["taskKey"])  # `job_keys` adds the suffix
+    return found is not None and work_key(found[2], [job["payload"]]) == found[1]
 
 
 OPTIONS = {
-    "key": Option(_has_default_key, "its whole input decides whether it is a duplicate"),
+    "key": Option(_has_default_key, "that function does not decide whether it is a duplicate"),
     "label": Option(lambda job: "label" in job.get("omitted", ()), "events and the console show its input"),
-    "ttl": Option(lambda job: "ttl" in job.get("omitted", ()), "the same input never runs again in its run"),
+    "ttl": Option(lambda job: "ttl" in job.get("omitted", ()), "its key and its result do not expire"),
     "partition": Option(lambda job: "partition" not in job, "it belongs to no partition"),
     "per_partition": Option(
         lambda job: "partition" in job and "perPartition" not in job, "its partition's limit does not hold it back"

@@ -1,7 +1,8 @@
 """Job queues. One definition serves both producers and workers.
 
-The same input in the same run is one job with one result, however many producers send it. Keys, queue names and
-payloads use the same format as other runstate clients, so producers and workers can use different SDKs.
+One key in one run is one job with one result, however many producers send it. A queue derives the key from the input,
+and an agent from the send (`job_keys`). Keys, queue names and payloads use the same format as other runstate clients,
+so producers and workers can use different SDKs.
 
 Example:
     @runstate.queue("review", concurrency=4)
@@ -23,10 +24,11 @@ from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.consuming.verdicts import mark_final
 from runstate._operations.durable.engine import stored_values
 from runstate._operations.durable.state.routines import ROUTINE, ExecutionSettings, JobWait
-from runstate._operations.job_context import job_in, raise_if_attempt_ended
-from runstate._operations.lookup import OMITTED, Omitted
+from runstate._operations.job_context import JOB, job_in, raise_if_attempt_ended
+from runstate._operations.lookup import OMITTED, Key, Omitted, parse_key
 from runstate._runtime import tracing, worker_loop
 from runstate._runtime.definitions import define
 from runstate._runtime.loop import run_async, run_sync
@@ -36,8 +38,8 @@ from runstate._runtime.threads import bind_to_caller, is_async
 from runstate._transport.encoding import drop_none
 from runstate._values import payloads
 from runstate._values.codec import input_codec, result_codec
-from runstate.errors import ConfigError, StoppedError, TaskFailedError
-from runstate.keys import check_name
+from runstate.errors import ConfigError, ConflictError, StoppedError, TaskFailedError
+from runstate.keys import check_name, hash_args
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
 from runstate.verbs.implicit_steps import JobSending
@@ -54,7 +56,7 @@ from runstate.verbs.jobs import (
     sender_fields,
 )
 from runstate.verbs.question_rows import list_questions
-from runstate.verbs.queues import failed_jobs, schedules
+from runstate.verbs.queues import failed_jobs, job_keys, schedules
 from runstate.verbs.queues.failures import HOOKS_RUN
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
@@ -93,7 +95,8 @@ class Settings:
 
     `attempts`, `lease_seconds` and `outage_grace` are None if this definition does not declare them, and
     `durable` unless the queue is durable. `define_hook` returns the queue of a failure hook, in the same client.
-    `is_agent` selects the defaults of `agent` for `attempts` and `outage_grace`, which only a worker can apply.
+    `is_agent` selects the defaults of `agent` for the keys of jobs, and for `attempts` and `outage_grace`, which only a
+    worker can apply.
     """
 
     requirements: JobRequirements
@@ -107,6 +110,13 @@ class Settings:
     outage_grace: float | None
     define_hook: Callable[[HookOf, Mapping[str, Any]], Queue[Any, Any]]
     is_agent: bool = False
+
+    @property
+    def shares_equal_inputs(self) -> bool:
+        """Whether the input decides the key of a job that the caller sends now."""
+        if not self.is_agent or self.options.key is not None or self.options.ttl is not None:
+            return True
+        return (job := JOB.get()) is not None and job.origin.keys_sends_by_input
 
 
 @dataclass(frozen=True)
@@ -159,40 +169,49 @@ class Queue(Generic[I, R]):
         raise_if_attempt_ended()
         return await (await self.asend(input)).aresult()
 
-    def send(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
+    def send(self, input: I, *, key: Key | None = None, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Send a job, and return its handle without waiting for the result.
 
-        If the run already has a job with this input, the handle refers to that job, and `priority` and `delay` are
-        ignored. If the queue has reached its backlog limit, the call retries for up to the client's `timeout`.
+        A queue has one job for equal inputs in a run. Each send to an agent is a new job, unless the agent has `key=`
+        or `ttl=`. A job, a step or a `once` function that runs again finds the job that it has sent. For an existing
+        job, `priority` and `delay` are ignored.
+
+        If the queue has reached its backlog limit, the call retries for up to the client's `timeout`.
 
         Under `use`, the job and its handler belong to the current run. A run with a key still returns its jobs after it
         has ended.
 
         Args:
             input: The handler's argument.
+            key: Names the request, such as by the ID of an order or a message. In one run, one key is one job. Pass it
+                if the request can repeat.
             priority: From -1,000,000 to 1,000,000. Jobs with a higher priority start first.
             delay: How long to wait before the job can start, in seconds or as a string such as `"5m"`.
 
         Raises:
             ConfigError: An argument is invalid, or the input has no JSON form.
+            ConflictError: The job with this `key` has another input. Or `key` is omitted in an active run that has a
+                key, where the agent's job for an equal input has succeeded or was cancelled.
             ResultTooLargeError: The input exceeds 64 KiB, and there is no payload store.
             TimeoutError: The queue stayed full.
             StoppedError: The run has ended.
         """
         order = _parse_order(priority, delay)
-        task = self._durable_task(input) or self.task(input)
+        task = self._durable_task(input, key) or self.task(input, key)
         with (run := self._sender()).monitor():
             failed = set[str]()
-            job_id, queue_id = self._sending(run, task, order, failed).send()
+            job_id, queue_id, *_ = self._sending(run, task, order, failed).send()
         return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
 
-    async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
+    async def asend(
+        self, input: I, *, key: Key | None = None, priority: int = 0, delay: Duration | None = None
+    ) -> Job[R]:
         """Async version of `send`."""
         order = _parse_order(priority, delay)
-        task = self._durable_task(input) or await self._atask(input)
+        task = self._durable_task(input, key) or await self._atask(input, key)
         with (run := self._sender()).monitor():
             failed = set[str]()
-            job_id, queue_id = await self._sending(run, task, order, failed).asend()
+            job_id, queue_id, *_ = await self._sending(run, task, order, failed).asend()
         return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
 
     @overload
@@ -238,7 +257,7 @@ class Queue(Generic[I, R]):
         Args:
             id: The value of `Job.id` or `context().job_id`.
             within: A `Runstate` from `child()` or `run()`. A job outside its run and that run's descendants then counts
-                as missing. Pass it whenever the ID comes from a client. By default, the job can be in any run.
+                as missing. Outside a handler, it defaults to the run of `use`. Otherwise the job can be in any run.
 
         Raises:
             ConfigError: `within` is None, or anything else but a client of this queue's space.
@@ -247,7 +266,11 @@ class Queue(Generic[I, R]):
             job = answer.job(job_id, within=runstate.child("customer", key=customer))
         """
         space = self.run.space
-        limit = None if within is OMITTED else Within(space, within)
+        limit = None
+        if within is not OMITTED:
+            limit = Within.of_client(space, within)
+        elif self.run.is_replaced and JOB.get() is None:
+            limit = Within(self.run.current())
         return Job(space, check_name(id, "job"), codecs=self.codecs, queue_name=self.name, within=limit)
 
     def schedule(
@@ -387,8 +410,8 @@ class Queue(Generic[I, R]):
         """Send one job for each input, wait for enough results, and cancel the remaining jobs.
 
         Without `name`, each call uses its own child run, and reuses no earlier results. Equal inputs within a call
-        share one job, whose result appears once for each of them. In a durable job, the call is a step, and has a name
-        by default.
+        share one job, whose result appears once for each of them, unless this is an agent without `key=` and `ttl=`. In
+        a durable job, the call is a step, and has a name by default.
 
         Args:
             inputs: The inputs of the jobs.
@@ -462,6 +485,8 @@ class Queue(Generic[I, R]):
         order = drop_none(priority=_parse_order(priority, None)[0] or None)
         seconds = parse_timeout(timeout)
         tasks = [(self._durable_task(input) or await self._atask(input)) | order for input in given]
+        if not self.settings.shares_equal_inputs:
+            tasks = job_keys.number_equal_tasks(tasks)
         has_callbacks = accept is not None or bool(progress)
         on_failure: OnFailure = "omit"
         if need is OMITTED and accept is None:
@@ -514,8 +539,8 @@ class Queue(Generic[I, R]):
             )
         return list(inputs)
 
-    def _encode(self, input: I) -> tuple[str, Any]:
-        """Return a job's key and its input as JSON. Raises ConfigError."""
+    def _encode(self, input: I, key: Key | None) -> tuple[dict[str, str], Any]:
+        """Return the request fields that identify a job, and its input as JSON. Raises ConfigError."""
         if self.hook_of is not None:
             raise ConfigError(f"queue {self.name!r} gets its jobs from the cluster; to test it, use `testing.failure`")
         self.codecs.check()
@@ -523,26 +548,28 @@ class Queue(Generic[I, R]):
         if self.handler is not None and served.handler is not self.handler:
             _warn_if_different(self.name, self.handler, served.handler)
         data = self.codecs.input.encode(input)
-        return self.settings.options.key_of(self.name, input, data), data
+        if key is not None:
+            return {"taskKey": f"{self.name}:{parse_key(key)}", "inputHash": hash_args([data])}, data
+        return {"taskKey": self.settings.options.key_of(self.name, input, data)}, data
 
-    def task(self, input: I) -> dict[str, Any]:
+    def task(self, input: I, key: Key | None = None) -> dict[str, Any]:
         """Return a job's key and input as request fields. A large input is written to the payload store."""
-        key, data = self._encode(input)
-        return self._fields(input, key, data, payloads.pack(self._store, data, "the input"))
+        identity, data = self._encode(input, key)
+        return identity | self._fields(input, data, payloads.pack(self._store, data, "the input"))
 
-    async def _atask(self, input: I) -> dict[str, Any]:
-        key, data = self._encode(input)
-        return self._fields(input, key, data, await payloads.apack(self._store, data, "the input"))
+    async def _atask(self, input: I, key: Key | None = None) -> dict[str, Any]:
+        identity, data = self._encode(input, key)
+        return identity | self._fields(input, data, await payloads.apack(self._store, data, "the input"))
 
-    def _durable_task(self, input: I) -> dict[str, Any] | None:
+    def _durable_task(self, input: I, key: Key | None = None) -> dict[str, Any] | None:
         """Like `task`, if a durable job sends it. Its step writes a large input, so that a replay does not."""
         if ROUTINE.get() is None:
             return None
-        key, data = self._encode(input)
-        return self._fields(input, key, data, payloads.prepare(self._store, data, "the input"))
+        identity, data = self._encode(input, key)
+        return identity | self._fields(input, data, payloads.prepare(self._store, data, "the input"))
 
-    def _fields(self, input: I, key: str, data: Any, packed: Any) -> dict[str, Any]:
-        return {"taskKey": key, "input": packed, **self.settings.options.fields_of(input, data, packed)}
+    def _fields(self, input: I, data: Any, packed: Any) -> dict[str, Any]:
+        return {"input": packed, **self.settings.options.fields_of(input, data, packed)}
 
     def _sender(self) -> Run:
         """Return the run of the jobs that the caller sends now."""
@@ -585,12 +612,24 @@ class Queue(Generic[I, R]):
     def _sending(
         self, run: Run, task: dict[str, Any], order: tuple[int, float], failed: set[str]
     ) -> JobSending[list[str]]:
+        """The result is the job's ID, the queue's ID, and the job's key if that is not the key of `task`."""
         key = task["taskKey"]
-        submit = functools.partial(self._submit, task, *order, failed)
-        return JobSending(f"send:{self.name}", key, run, submit, functools.partial(self._find, key))
+        choice = None if "inputHash" in task or self.settings.shares_equal_inputs else job_keys.KeyChoice(run, key)
+
+        async def send(run: Run, step_id: str) -> list[str]:
+            await stored_values.write_prepared(task["input"])
+            address = await self._destination(run, may_have_ended=True)
+            submit = functools.partial(self._submit, run, address, task, *order, step_id)
+            job = await (submit(key) if choice is None else choice.submit(submit, address.run, step_id))
+            if job["state"] == "FAILED" and not job["created"]:
+                failed.add(job["taskId"])
+            return [job["taskId"], address.mailbox_id, *([] if job["taskKey"] == key else [job["taskKey"]])]
+
+        return JobSending(f"send:{self.name}", key, run, send, functools.partial(self._find, key))
 
     async def _find(self, key: str, run: Run, recorded: list[str]) -> list[str]:
-        """Like `_submit`, for a job that an import has moved. If it is gone, only the history can have its result."""
+        """Look up a job that an import has moved. If it is gone, only the history can have its result."""
+        key = recorded[2] if len(recorded) > 2 else key
         address = await self.address(run, may_have_ended=True)
         query = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "taskKey": key}
         tasks = (await run.space.request("GET", "/tasks", query=query)).body["tasks"]
@@ -598,19 +637,26 @@ class Queue(Generic[I, R]):
         return [job_id, address.mailbox_id]
 
     async def _submit(
-        self, task: dict[str, Any], priority: int, delay_seconds: float, failed: set[str], run: Run, submission_id: str
-    ) -> list[str]:
-        """Send a job, and return its ID and the queue's. If it has already failed, also add its ID to `failed`."""
-        await stored_values.write_prepared(task["input"])
+        self,
+        run: Run,
+        address: Address,
+        task: dict[str, Any],
+        priority: int,
+        delay_seconds: float,
+        step_id: str,
+        key: str,
+    ) -> dict[str, Any]:
+        """Send a job under a key, and return the response together with that `taskKey`."""
         space = run.space
-        address = await self._destination(run, may_have_ended=True)
-        body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **address.fields_of(task)}
+        body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **address.fields_of(task), "taskKey": key}
         if priority:
             body["priority"] = priority
         if delay_seconds:
             body |= delay_fields(delay_seconds)
         if (ttl_ms := self.settings.options.ttl) is not None:
-            body |= {"ttlMs": ttl_ms, "submissionId": submission_id or secrets.token_hex(16)}
+            body["ttlMs"] = ttl_ms
+        if ttl_ms is not None or address.run.key is not None:  # a resent request may find that its job has ended
+            body["submissionId"] = step_id or secrets.token_hex(16)
         try:
             with tracing.send_span(self.name) as span:
                 submitted = (await space.request_with_backoff("POST", "/tasks", body | sender_fields(space))).body
@@ -620,9 +666,11 @@ class Queue(Generic[I, R]):
             if address.run.key is not None:
                 run.raise_if_stopped()
             raise
-        if submitted["state"] == "FAILED" and not submitted["created"]:
-            failed.add(submitted["taskId"])
-        return [submitted["taskId"], address.mailbox_id]
+        except ConflictError as error:
+            if error.details.get("reason") == "input_differs":
+                mark_final(error)
+            raise
+        return {**submitted, "taskKey": key}
 
     async def _schedule(self, run: Run, fields: dict[str, Any], task: dict[str, Any] | None) -> None:
         if task is not None:
@@ -684,7 +732,7 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
         feature = "agent" if queue.settings.is_agent else "durable=True"
         raise ConfigError(
             f"queue {queue.name!r}: {feature} has no effect on a handler under `once`, whose work is not recorded; "
-            "remove `once`, since the queue already shares the result of an input"
+            "remove `once`. To share the result of an input, give the queue key="
         )
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue
     created = kind(queue.run, queue.name, queue.settings, handler)

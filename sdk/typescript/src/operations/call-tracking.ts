@@ -41,6 +41,8 @@ export class CallTracker {
   finishedRun = false;
   /** The refusals of budgets inside it, if there were any. */
   refusals: Refusals | undefined;
+  /** The key that its innermost `once` holds, and what the holders of that key share until there is a result. */
+  once: { key: string; workId: string } | undefined;
   /** Called just before the user's function. */
   onStart: (() => void) | undefined;
   /** Whether a wrapper holds a resource until the function returns. */

@@ -1238,6 +1238,7 @@ export interface components {
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
+            inputHash?: string | null;
         };
         NewTask: {
             taskKey: string;
@@ -1278,6 +1279,7 @@ export interface components {
             result?: unknown;
             lastError?: string;
             fingerprint?: string;
+            workId?: string;
         };
         OnceCompleteRequest: {
             scopeId: string;
@@ -2078,6 +2080,7 @@ export interface components {
             taskId: string;
             state: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
             created: boolean;
+            sameSubmission?: boolean;
         };
         TaskView: {
             id: string;
@@ -2240,6 +2243,7 @@ export interface components {
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
+            inputHash?: string | null;
             scopeId: string;
             mailboxId: string;
         };

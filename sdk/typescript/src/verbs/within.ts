@@ -22,8 +22,13 @@ export class Within {
   readonly #space: Space;
   readonly #run: Run;
 
+  constructor(space: Space, run: Run) {
+    this.#space = space;
+    this.#run = run;
+  }
+
   /** Validates the options of `queue.job` without a request. Options that lack a run must not turn the check off. */
-  constructor(space: Space, options: unknown, runOf: RunOf) {
+  static fromOptions(space: Space, options: unknown, runOf: RunOf): Within {
     const { within } = checkOptions(options as { within?: unknown }, ['within'], 'job');
     const run = runOf(within);
     if (run === undefined) {
@@ -35,8 +40,7 @@ export class Within {
     if (!isSameSpace(run.space, space)) {
       throw new ConfigError('within: the run is in another space or cluster than the queue; get both from one client');
     }
-    this.#space = space;
-    this.#run = run;
+    return new Within(space, run);
   }
 
   get hasPassed(): boolean {
@@ -89,7 +93,7 @@ export class Within {
 function notFound(jobId: string): NotFoundError {
   return new NotFoundError(
     `job ${show(jobId)} not found in this run or its child runs: the ID is wrong, the job belongs to another run, or ` +
-      'it has been deleted; check the ID and `within`',
+      'it has been deleted; check the ID, and `within`, which defaults to the run of `use`',
     { status: 404 },
   );
 }

@@ -136,7 +136,8 @@ class ForgetOnce(Request, frozen=True):
 class OnceAcquired(Response, frozen=True):
     """The outcome of acquiring a `once` key. `attempts` counts the failed attempts so far. `state` is one of:
 
-    - ACQUIRED: The caller must run the work. Includes `token`, `generation` and `leaseExpiresAt`.
+    - ACQUIRED: The caller must run the work. Includes `token`, `generation` and `leaseExpiresAt`. `workId` is the same
+      for all holders of the key until one of them stores a result, so they can derive idempotency keys from it.
     - HELD: A worker is already running it. Includes `leaseExpiresAt`.
     - DONE: Includes `result`.
     - FAILED: Includes `lastError`.
@@ -151,6 +152,7 @@ class OnceAcquired(Response, frozen=True):
     result: Raw | UnsetType = UNSET
     last_error: str | UnsetType = UNSET
     fingerprint: str | UnsetType = UNSET
+    work_id: str | UnsetType = UNSET
 
 
 class OnceView(Response, frozen=True):
@@ -250,7 +252,8 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     held = once_state.hold(context, run, request.key, once, holder, session, seconds, request.ttl_ms)
     once_state.record_fingerprint(context, held, request.fingerprint)
     lease = held.lease
-    return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, context.lease_text(lease.deadline_ms))
+    expires_at = context.lease_text(lease.deadline_ms)
+    return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, expires_at, work_id=held.work_id)
 
 
 def _not_acquired_response(view: View, once: Once) -> OnceAcquired:

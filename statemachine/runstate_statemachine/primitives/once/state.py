@@ -76,6 +76,7 @@ class Once(Record, frozen=True):
         ttl_ms: The lifetime of the outcome.
         ended_at_ms: Wall time at which the last outcome was recorded.
         root_id: The top-level run, if that is not the key's own run.
+        work_id: What all holders share until one of them stores a result.
     """
 
     space: str
@@ -95,6 +96,7 @@ class Once(Record, frozen=True):
     ttl_ms: int | UnsetType = UNSET
     ended_at_ms: int | UnsetType = UNSET
     root_id: str | UnsetType = UNSET
+    work_id: str | UnsetType = UNSET
 
     @property
     def report(self) -> Report:
@@ -135,6 +137,8 @@ def hold(
         if not once.handed_back:
             facts = {"previousHolder": once.lease.holder}
         held = msgspec.structs.replace(once, state=HELD, lease=lease, handed_back=False)
+    if held.work_id is UNSET and context.feature_level >= 9:  # the time, because an import resets the generation
+        held = msgspec.structs.replace(held, work_id=f"{context.wall_now_ms}-{generation}")
     if ttl_ms is not None:
         held = msgspec.structs.replace(held, ttl_ms=ttl_ms, forget_at_ms=None if once is None else once.forget_at_ms)
     elif held.ttl_ms is not UNSET:
@@ -147,7 +151,7 @@ def hold(
 def complete(context: Context, once: Once, result: bytes) -> Once:
     """Finish a held key with its JSON result."""
     assert once.state == HELD, once
-    done = _finish(context, once, DONE, lapses=0, handed_back=True, result=result)
+    done = _finish(context, once, DONE, lapses=0, handed_back=True, result=result, work_id=UNSET)
     _emit(context, "once.completed", done, attempts=done.attempts)
     return done
 

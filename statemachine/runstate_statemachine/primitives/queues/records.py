@@ -108,7 +108,7 @@ class Message(Record, frozen=True):
         key_released: Whether another task took over the key: that one if it is in the same run, or any after the TTL.
         suspect: Whether the message may be what kills its workers (see `suspects`).
         ttl_ms: For how long the task keeps its key after it has ended.
-        submission_id: Identifies the request that created a task with a TTL, so that a retry does not run it again.
+        submission_id: Identifies the request that created the task, so that the cluster recognizes its retry.
         use_run: Whether the handler works in the task's run instead of the worker's.
         partition: The name of the task's partition (see `partitions`).
         per_partition: The task starts only while fewer tasks of its partition are running.
@@ -139,6 +139,7 @@ class Message(Record, frozen=True):
         declined_by: The builds that could not replay the task, oldest first (see `builds`).
         needs_build: A build that has recorded some of its calls, and has not declined it.
         hook_for: For the job of a failure hook, the message ID of the task that has ended.
+        input_hash: The producer's hash of the input, which outlasts the payload.
     """
 
     id: str
@@ -211,6 +212,7 @@ class Message(Record, frozen=True):
     declined_by: tuple[str, ...] | UnsetType = UNSET
     needs_build: str | UnsetType = UNSET
     hook_for: str | UnsetType = UNSET
+    input_hash: str | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:

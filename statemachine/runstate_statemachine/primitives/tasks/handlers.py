@@ -7,7 +7,7 @@ through `queues.message_handlers`.
 from functools import partial
 from typing import Annotated
 
-from msgspec import UNSET, Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation
@@ -81,11 +81,15 @@ class DetachTask(Request, frozen=True):
 
 
 class TaskSubmitted(Response, frozen=True):
-    """A submitted task and its current state. `created` is false if the run already had a task with this key."""
+    """A submitted task and its current state. `created` is false if the run already had a task with this key.
+
+    `sameSubmission` says that an earlier request with this `submissionId` has created it.
+    """
 
     task_id: str
     state: State
     created: bool
+    same_submission: bool | UnsetType = UNSET
 
 
 class TasksSubmitted(Response, frozen=True):
@@ -130,8 +134,8 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     `traceparent` and `tracestate` are the producer's W3C trace context, which admissions return. An existing task keeps
     its own. They are stored for as long as the input.
 
-    Fails with CONFLICT if the key belongs to a task in another queue, and with NOT_FOUND if the run, the queue, a
-    required resource or the work limit does not exist.
+    Fails with CONFLICT if the key belongs to a task in another queue or with another `inputHash`, and with NOT_FOUND if
+    the run, the queue, a required resource or the work limit does not exist.
     """
     run = _find_run(context, request.scope_id)
     submitted = _submit(run, queues.find(context, request.mailbox_id), context, request)
@@ -176,6 +180,10 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
         run = runs.find(context, run.id)  # for its new generation floor
         task = None
     created = task is None
+    is_same = False
+    if task is not None and context.feature_level >= 9:
+        task_submission.check_same_input(task, new)
+        is_same = task.submission_id == new.submission_id
     if run.key is not UNSET and (created or new.subscriber_id is not None):
         runs.require_active(context, run.id)
     if task is None:
@@ -183,7 +191,7 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
     if new.subscriber_id is not None:
         subscriptions.subscribe(context, task, new.subscriber_id, run, submitted=created)
     state: State = "PENDING" if created and task.deadline_ms is None else state_of(context, task)
-    return TaskSubmitted(task.task_id, state, created)
+    return TaskSubmitted(task.task_id, state, created, is_same or UNSET)
 
 
 # ---------------------------------------------------------------------- cancellation and subscriptions

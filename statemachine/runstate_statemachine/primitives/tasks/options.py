@@ -26,6 +26,7 @@ LEVELS = {
     "traceparent": 4,
     "tracestate": 4,
     "unstreamed": 8,
+    "input_hash": 9,
 }
 
 

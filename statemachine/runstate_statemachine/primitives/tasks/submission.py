@@ -90,11 +90,14 @@ class NewRunTask(NewTask, frozen=True, kw_only=True):
 
     `ttlMs` is how long the key refers to the task after it has ended. It also applies to an existing task with a longer
     TTL or none. With it, send a random `submissionId`, so that a retry of the request cannot run the task again.
+
+    `inputHash` is any hash of the input. If the key's task has another one, the submission is a conflict.
     """
 
     subscriber_id: Key | None = None
     ttl_ms: TtlMs | None = None
     submission_id: Id | None = None
+    input_hash: Id | None = None
 
 
 JSON_NAMES = dict(zip(NewRunTask.__struct_fields__, NewRunTask.__struct_encode_fields__, strict=True))
@@ -143,6 +146,18 @@ def find_existing(
         raise ApiError(CONFLICT, text, taskId=found.task_id)
     lifecycle.extend_retention(context, found)
     return found
+
+
+def check_same_input(task: Message, new: NewRunTask) -> None:
+    """Raise CONFLICT if a submission names the key of a task that has another input."""
+    if new.input_hash is not None and task.input_hash not in (UNSET, new.input_hash):
+        raise ApiError(
+            CONFLICT,
+            f"key {task.key!r} already names job {task.task_id} in this run, which has another input; give each "
+            "request its own key",
+            reason="input_differs",
+            taskId=task.task_id,
+        )
 
 
 def has_expired(view: View, task: Message) -> bool:

@@ -44,7 +44,7 @@ def test_a_retry_keeps_every_option(driver):
 
 def test_a_scheduled_task_has_every_option_but_those_of_a_sender(driver):
     jobs = Jobs(driver)
-    given = {name: value for name, value in EVERY_OPTION.items() if name not in {*TRACE, "unstreamed"}}
+    given = {name: value for name, value in EVERY_OPTION.items() if name not in {*TRACE, "unstreamed", "input_hash"}}
     driver.do("schedules.declare", scope_id=jobs.run, mailbox_id=jobs.queue, name="n", every_seconds=1, **given)
     driver.advance(1_000)
     assert stored(driver, jobs.admit()["taskId"]) == given

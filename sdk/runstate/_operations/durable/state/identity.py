@@ -29,6 +29,7 @@ async def open_history(execution: Execution) -> None:
     if execution.settings.stream is not None:
         await streaming.attach(execution, execution.settings.stream)
     await store.load()
+    job.origin = store.origin
     if (needed := choose_version(job, store, version)) > version:
         report_once(
             f"job {job.delivery.message['taskId']} has run under version {needed}, so it waits for a worker with at "

@@ -59,7 +59,8 @@ export class Check {
   }
 
   #newJob(): JobContext {
-    return Object.assign(new JobContext(this.#delivery, () => {}), { jobId: this.store.jobId });
+    const { jobId, origin } = this.store;
+    return Object.assign(new JobContext(this.#delivery, () => {}), { jobId, origin });
   }
 
   /** Replays the history, and starts again whenever a worker would do so at once. */

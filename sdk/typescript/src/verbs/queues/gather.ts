@@ -23,6 +23,7 @@ import type { Run } from '../runs.js';
 import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather-group.js';
 import { type Collected, gatherAsStep, isReplaying, lastCallBeforePause } from './gather-step.js';
 import { endTime } from './named-group.js';
+import { numberEqualRequests } from './job-keys.js';
 import { checkPriority, type JobSettings } from './options.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
@@ -52,6 +53,7 @@ interface Source {
   name: string;
   durable: ExecutionSettings | undefined;
   jobs: JobSettings;
+  sharesEqualInputs: boolean;
   submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>, run: Run): Promise<T>;
 }
 
@@ -76,8 +78,8 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   const need = wanted === 'all' ? undefined : checkCount(wanted, 'need', 1, inputs.length);
 
   const byKey = new Map<string, Member>();
-  const keys = inputs.map((input, index) => {
-    const request = queue.jobs.request(queue.run.space, input);
+  const requests = inputs.map((input) => queue.jobs.request(queue.run.space, input));
+  const keys = (queue.sharesEqualInputs ? requests : numberEqualRequests(requests)).map((request, index) => {
     if (!byKey.has(request.taskKey)) byKey.set(request.taskKey, { request, indexes: [] });
     byKey.get(request.taskKey)!.indexes.push(index);
     return request.taskKey;

@@ -20,7 +20,7 @@ const PER_PARTITION_MAX = 1_000_000;
 
 /** Declare these in each producer's definition of the queue. A worker that has one warns about jobs sent without it. */
 export interface JobOptions<I> {
-  /** Computes a job's deduplication key from its input. By default, the whole input is the key. */
+  /** Computes a job's deduplication key from its input. By default, a queue uses the whole input, and an agent none. */
   key?: ((input: I) => string) | undefined;
   /** Names a job in logs, events, the CLI and the console. The default previews the input, and may show its secrets. */
   label?: ((input: I) => string) | undefined;
@@ -45,14 +45,14 @@ interface Rule {
 }
 
 const RULES: Record<keyof JobOptions<never>, Rule> = {
-  key: { isOmitted: hasDefaultKey, effect: 'its whole input decides whether it is a duplicate' },
+  key: { isOmitted: hasDefaultKey, effect: 'that function does not decide whether it is a duplicate' },
   label: {
     isOmitted: ({ omitted = [] }) => omitted.includes('label'),
     effect: 'events and the console show its input',
   },
   ttl: {
     isOmitted: ({ omitted = [] }) => omitted.includes('ttl'),
-    effect: 'the same input never runs again in its run',
+    effect: 'its key and its result do not expire',
   },
   partition: { isOmitted: (job) => job.partition === undefined, effect: 'it belongs to no partition' },
   perPartition: {
@@ -73,6 +73,8 @@ interface JobContent {
 
 export interface JobRequest extends JobContent {
   taskKey: string;
+  /** Only with the key of a `send`. */
+  inputHash?: string;
 }
 
 /** The validated `JobOptions` of one queue. */
@@ -97,10 +99,19 @@ export class JobSettings {
     this.#options = Object.fromEntries(this.#declared.map((name) => [name, options[name]]));
   }
 
+  /** Whether it has an option that deduplicates jobs by their inputs. */
+  get hasKeyOrTtl(): boolean {
+    return this.#options.key !== undefined || this.ttlMs !== undefined;
+  }
+
   /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
-  request(space: Space, given: unknown): JobRequest {
+  request(space: Space, given: unknown, sendKey?: string): JobRequest {
     const { key } = this.#options;
     const packed = pack(space, given, 'input');
+    if (sendKey !== undefined) {
+      const inputHash = hashArguments([packed.data]);
+      return { taskKey: `${this.#queue}:${sendKey}`, inputHash, ...this.#content(given, packed) };
+    }
     const id = key ? checkKey(key(given)) : hashArguments([packed.data]);
     return { taskKey: `${this.#queue}:${id}`, ...this.#content(given, packed) };
   }
@@ -143,8 +154,9 @@ function mayPreviewInput({ omitted = [], payload }: Message): boolean {
 }
 
 function hasDefaultKey({ taskKey = '', payload }: Message, queue: string): boolean {
-  if (!/:[0-9a-f]{32}$/.test(taskKey) || isReference(payload)) return false;
-  return taskKey === `${queue}:${hashArguments([unescaped(payload)])}`;
+  const inputKey = /^(.*:[0-9a-f]{32})(-[0-9a-f]+)?$/.exec(taskKey)?.[1]; // `job-keys` adds the suffix
+  if (inputKey === undefined || isReference(payload)) return false;
+  return inputKey === `${queue}:${hashArguments([unescaped(payload)])}`;
 }
 
 export function checkPriority(priority: number | undefined): void {

@@ -1,8 +1,9 @@
 /**
  * Job queues. One definition serves both producers and workers.
  *
- * The same input in the same run is one job with one result, however many producers send it. Keys and payloads have the
- * same format as in the Python SDK, so producers and workers can use different languages.
+ * One key in one run is one job with one result, however many producers send it. A queue derives the key from the input,
+ * and an agent from the send (`job-keys`). Keys and payloads have the same format as in the Python SDK, so producers and
+ * workers can use different languages.
  */
 
 import { randomUUID } from 'node:crypto';
@@ -16,7 +17,8 @@ import { interruptible } from '../../operations/durable/state/regions.js';
 import type { ExecutionSettings } from '../../operations/durable/state/routines.js';
 import { writePrepared } from '../../operations/durable/engine/stored-values.js';
 import { toolPattern } from '../../operations/durable/warnings/tools.js';
-import { callingJob, duringAttempt } from '../../operations/job-context.js';
+import { callingJob, currentJob, duringAttempt } from '../../operations/job-context.js';
+import { checkKey } from '../../operations/limit-keys.js';
 import { retryWhileBusy } from '../../session/batch.js';
 import { parseChoice, type StreamContent } from '../../operations/streams/choices.js';
 import type { Space } from '../../session/space.js';
@@ -41,6 +43,7 @@ import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } 
 import { type Failure, HOOKS_RUN } from './failures.js';
 import { gather, type GatherOptions } from './gather.js';
 import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
+import { KeyChoice, type Submitted } from './job-keys.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
@@ -166,8 +169,13 @@ export interface AgentOptions<I = unknown, R = unknown> extends Omit<QueueOption
   outageGrace?: Duration | undefined;
 }
 
-/** These options have no effect on a job that already exists. */
+/** `priority` and `delay` have no effect on a job that already exists. */
 export interface SendOptions extends Abortable {
+  /**
+   * Names the request, such as by the ID of an order or a message. In one run, one key is one job. Pass it if the request
+   * can repeat.
+   */
+  key?: string | number | bigint | undefined;
   /** From -1,000,000 to 1,000,000. Jobs with a higher priority start first. Defaults to 0. */
   priority?: number | undefined;
   /** How long to wait before the job can start. */
@@ -186,7 +194,12 @@ export interface Queue<I = unknown, R = unknown> {
   /**
    * Sends a job without waiting for its result. If the queue is full, this retries for up to the client's `timeout`.
    *
+   * A queue has one job for equal inputs in a run. Each send to an agent is a new job, unless the agent has `key` or
+   * `ttl`. A job, a step or a `once` function that runs again finds the job that it has sent.
+   *
    * @param input Any JSON. Over 64 KiB, it needs a payload store.
+   * @throws ConflictError The job with this `key` has another input. Or `key` is omitted in an active run that has a key,
+   *   where the agent's job for an equal input has succeeded or was cancelled.
    */
   send(input: I, options?: SendOptions): Promise<Job<R>>;
 
@@ -208,8 +221,7 @@ export interface Queue<I = unknown, R = unknown> {
   gather(inputs: Iterable<I>, options: GatherOptions<I, R>): Promise<(R | TaskFailedError<I, R>)[]>;
 
   /**
-   * Returns a handle whose methods throw `NotFoundError` unless the job is in the run `within` or in a descendant. Use it
-   * whenever the ID comes from a client.
+   * Returns a handle whose methods throw `NotFoundError` unless the job is in the run `within` or in a descendant.
    *
    * @param options `within` is a client from `child` or `run`.
    * @throws ConfigError `within` is missing, or anything else but a client of this queue's space.
@@ -218,7 +230,10 @@ export interface Queue<I = unknown, R = unknown> {
    * const job = answer.job(jobId, { within: runstate.child('customer', { key: customer }) });
    */
   job(id: string, options: { within: { runId(): Promise<string> } }): Job<R>;
-  /** Returns a handle for the job with this ID in any run, without a request. Its methods reject a job of another queue. */
+  /**
+   * Returns a handle for the job with this ID, without a request. Its methods reject a job of another queue. Outside a
+   * handler, `within` is the run of `use`. Otherwise the job can be in any run.
+   */
   job(id: string): Job<R>;
 
   /**
@@ -265,6 +280,9 @@ export interface Queue<I = unknown, R = unknown> {
   /** The queue of its `onFailure` hook. Its `failed` and `retryFailed` cover the hook's jobs. */
   readonly hook: Queue<string> | undefined;
 }
+
+/** The result of a `send` step. It has the job's key if that is not the key of the request. */
+type Sent = [taskId: string, mailboxId: string, taskKey?: string];
 
 /** The validated definition of a queue. `run` is that of its client, which its workers serve. */
 export class QueueDefinition {
@@ -318,13 +336,13 @@ export class QueueDefinition {
     if (options.durable && handler && 'forget' in handler) {
       throw new ConfigError(
         `queue '${name}': ${this.#isAgent ? 'agent' : 'durable'} has no effect on a handler under once, whose work is ` +
-          'not recorded; remove once, since the queue already shares the result of an input',
+          'not recorded; remove once. To share the result of an input, give the queue a key',
       );
     }
     if ((this.jobs.ttlMs ?? Infinity) + KEPT_AFTER_TTL_MS < (this.durable?.keepMs ?? 0)) {
       run.space.session.warnOnce(
         `queue '${name}': ttl deletes each job with its history before keepHistory has passed. Omit ttl or make it at ` +
-          'least as long, and give each request an input or a key of its own, such as its ID.',
+          'least as long.',
       );
     }
   }
@@ -346,6 +364,11 @@ export class QueueDefinition {
   get outageGraceMs(): number | undefined {
     if (this.#outageGraceMs !== undefined || !this.#isAgent) return this.#outageGraceMs;
     return this.run.space.connection.config.outageGraceMs ?? AGENT_GRACE_MS;
+  }
+
+  /** Whether the input decides the key of a job that the caller sends now. */
+  get sharesEqualInputs(): boolean {
+    return !this.#isAgent || this.jobs.hasKeyOrTtl || (currentJob()?.origin.keysSendsByInput ?? false);
   }
 
   /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */
@@ -398,48 +421,56 @@ export class QueueDefinition {
     });
   }
 
-  async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
-    const request = this.jobs.request(this.run.space, input);
+  async send(input: unknown, { key, priority, delay, signal }: SendOptions): Promise<Job> {
+    const request = this.jobs.request(this.run.space, input, key == null ? undefined : checkKey(key));
     const space = this.run.space.pin();
     checkPriority(priority);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
     let hadFailed = false;
-    const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
+    const hasKey = key != null || this.sharesEqualInputs;
+    const choice = hasKey ? undefined : new KeyChoice(request.taskKey, followsUse(this.run));
+    const submit = (address: Address, submissionId: string | undefined, taskKey: string): Promise<Submitted> =>
       traceSend(this.name, async (trace, span) => {
-        await writePrepared(space, request.input, signal);
         const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
         const fields = jobFields(request, address, callingJob(space), trace);
-        const expiry = ttlMs !== undefined && { ttlMs, submissionId };
         const body = {
           ...fields,
-          ...expiry,
+          taskKey,
+          ttlMs,
+          submissionId,
           scopeId,
           mailboxId,
           priority,
           ...(ms > 0 && { delayMs: Math.ceil(ms) }),
         };
-        const { taskId, state, created } = await retryWhileBusy(
+        const submitted = await retryWhileBusy(
           space,
           (options) => space.call('POST /tasks', { body, ...options }),
           signal,
         );
-        hadFailed = state === 'FAILED' && !created;
-        span.set({ 'messaging.message.id': taskId });
-        return [taskId, mailboxId];
+        span.set({ 'messaging.message.id': submitted.taskId });
+        return { ...submitted, taskKey };
       });
+    const send = async (address: Address, run: Run, stepId: string | undefined): Promise<Sent> => {
+      await writePrepared(space, request.input, signal);
+      // A resent request may find that its job has ended.
+      const needsId = this.jobs.ttlMs !== undefined || (await run.info()).key !== undefined;
+      const submitAs = submit.bind(undefined, address, needsId ? (stepId ?? randomUUID()) : undefined);
+      const job = await (choice?.submit(submitAs, run, stepId, signal) ?? submitAs(request.taskKey));
+      hadFailed = job.state === 'FAILED' && !job.created;
+      const { mailboxId } = address;
+      return job.taskKey === request.taskKey ? [job.taskId, mailboxId] : [job.taskId, mailboxId, job.taskKey];
+    };
     // If an import has not moved the job, only the history can have its result.
-    const find = async ({ scopeId, mailboxId }: Address, oldId: string): Promise<[string, string]> => {
-      const { tasks } = await space.call('GET /tasks', {
-        query: { scopeId, mailboxId, taskKey: request.taskKey },
-        signal,
-      });
+    const find = async ({ scopeId, mailboxId }: Address, [oldId, , taskKey = request.taskKey]: Sent): Promise<Sent> => {
+      const { tasks } = await space.call('GET /tasks', { query: { scopeId, mailboxId, taskKey }, signal });
       return [tasks[0]?.id ?? `tsk_not_imported_${oldId}`, mailboxId];
     };
-    const [taskId, mailboxId] = await sendJobAsStep<[string, string]>(`send:${this.name}`, request.taskKey, {
+    const [taskId, mailboxId] = await sendJobAsStep<Sent>(`send:${this.name}`, request.taskKey, {
       run: currentRun(this.run),
       signal,
-      send: (run, key = randomUUID()) => this.submitting(signal, (address) => submit(address, key), run),
-      find: (run, [oldId]) => this.submitting(signal, (address) => find(address, oldId), run),
+      send: (run, stepId) => this.submitting(signal, (address) => send(address, run, stepId), run),
+      find: (run, sent) => this.submitting(signal, (address) => find(address, sent), run),
     });
     return new Job(space, taskId, { id: mailboxId }, hadFailed);
   }
@@ -532,15 +563,16 @@ export function queue(
   };
   const created: Queue = Object.assign(Object.defineProperty(call, 'name', { value: name }), {
     send: async (input: unknown, given?: SendOptions) =>
-      definition.send(input, checkOptions(orNone(given), ['priority', 'delay', 'signal'], 'send')),
+      definition.send(input, checkOptions(orNone(given), ['key', 'priority', 'delay', 'signal'], 'send')),
     gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
     job(id: string, given?: unknown) {
       if (typeof id !== 'string' || id === '') {
         throw new ConfigError(`job: expected an ID, such as job.id or context().jobId, not ${show(id)}`);
       }
       const space = run.space.pin();
-      const within =
-        given === undefined || typeof given === 'number' ? undefined : new Within(space, given, origin.runOf);
+      let within: Within | undefined;
+      if (given !== undefined && typeof given !== 'number') within = Within.fromOptions(space, given, origin.runOf);
+      else if (followsUse(run) && currentJob() === undefined) within = new Within(space, currentRun(run));
       return new Job(space, id, { name }, false, within);
     },
     schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),

@@ -22,6 +22,7 @@ export async function openHistory(execution: Execution): Promise<void> {
   const { job, store, settings } = execution;
   if (settings.stream) attachStream(execution, settings.stream);
   await store.load();
+  job.origin = store.origin;
   const needed = chooseVersion(job, store, settings.version);
   if (needed > settings.version) {
     job.space.session.warnOnce(

@@ -1,0 +1,121 @@
+"""Choose the key of a job that is sent to an agent without one.
+
+Each send is a new job, so the key of the input gets a suffix. Code that runs again must find its job, so the suffix
+depends on the sender:
+
+- In a durable job, it derives from the step of the send.
+- In a plain job or a `once` function, it derives from that sender and from the number of its equal sends so far.
+- In a run with a key, the whole request may have arrived twice. The first job for an input therefore has no suffix.
+- Anywhere else, it is random.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from runstate import _native
+from runstate._operations.job_context import JOB
+from runstate._runtime import frame_leases
+from runstate.errors import ConflictError, StoppedError
+from runstate.keys import hash_args
+from runstate.verbs.context import RunInfo
+from runstate.verbs.runs import USE, Run
+
+SUFFIX_CHARACTERS = 16
+SHARED_STATES = ("PENDING", "RUNNING", "FAILED")  # in which an equal input gets a job in a run with a key
+
+Submitted = Mapping[str, Any]  # the response to a submission, and its `taskKey`
+Submit = Callable[[str], Awaitable[Submitted]]  # takes the job's key
+
+# By the key of an input: the sends of one attempt, and the jobs of one `use` block.
+_counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
+_lock = _native.Lock()
+
+
+class KeyChoice:
+    """The choice for one send. Create it in the caller's task or thread, because it counts the sends in their order."""
+
+    def __init__(self, run: Run, input_key: str) -> None:
+        self._run = run
+        self._input_key = input_key
+        self._send_id = _count_send(input_key)
+        self._block = USE.get() if run.is_used else None
+
+    async def submit(self, submit: Submit, run: RunInfo, step_id: str) -> Submitted:
+        """Send the job to `run`. `step_id` is "" outside a durable job. Runs on the private loop."""
+        send_id = step_id or self._send_id
+        if not send_id and run.key is not None:
+            return await self._submit_for_request(submit, run)
+        return await submit(f"{self._input_key}-{(send_id or secrets.token_hex(16))[:SUFFIX_CHARACTERS]}")
+
+    async def _submit_for_request(self, submit: Submit, run: RunInfo) -> Submitted:
+        """If an equal input has been answered, only the `use` block that got that job can know that this one is new."""
+        with _lock:
+            counts = Counter[str]() if self._block is None else _counts.setdefault(self._block, Counter())
+        count = counts[self._input_key]
+        earlier = await submit(_nth_key(self._input_key, count)) if count else None
+        if earlier is not None and earlier["state"] in SHARED_STATES:
+            return earlier
+        try:
+            job = await submit(_nth_key(self._input_key, count + 1))
+        except StoppedError:
+            if earlier is None:
+                raise
+            return earlier
+        if not (job.get("sameSubmission") or job["state"] in SHARED_STATES) and await self._is_active(run):
+            raise ConflictError(
+                f"failed to send the job: run {run.id} (key {run.key!r}) has had an equal input, whose job "
+                f"{job['taskId']} has ended. This can be a new request, or the same one again. Pass key= to `send`, "
+                "such as the ID of the message or the request.",
+                details={"reason": "needs_key", "taskId": job["taskId"]},
+            )
+        counts[self._input_key] = max(counts[self._input_key], count + 1)
+        return job
+
+    async def _is_active(self, run: RunInfo) -> bool:
+        return bool((await self._run.space.request("GET", f"/scopes/{run.id}")).body["effective"] == "ACTIVE")
+
+
+def number_equal_tasks(tasks: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the tasks of one `gather`, each with a key of its own. Their run is new, or belongs to the call's name."""
+    counts = Counter[str]()
+    numbered = []
+    for task in tasks:
+        key = task["taskKey"]
+        counts[key] += 1
+        numbered.append(task | {"taskKey": _nth_key(key, counts[key])})
+    return numbered
+
+
+def _nth_key(input_key: str, number: int) -> str:
+    return input_key if number == 1 else f"{input_key}-{number}"
+
+
+def _count_send(input_key: str) -> str:
+    """Return what identifies this send in each attempt of the innermost `once` function or job, or "" outside one."""
+    if (sender := _find_sender()) is None:
+        return ""
+    attempt, identity = sender
+    with _lock:
+        counts = _counts.setdefault(attempt, Counter())
+        counts[input_key] += 1
+        return hash_args([*identity, counts[input_key]])
+
+
+def _find_sender() -> tuple[object, list[str]] | None:
+    """Return the sender's present attempt, and what all its attempts share."""
+    job = JOB.get()
+    for lease in reversed(frame_leases.inherited_leases()):
+        if job is not None and lease is job.delivery.lease:
+            break
+        if lease.work_id is not None:
+            return lease, [lease.body["key"], lease.work_id]
+    if job is None:
+        return None
+    message = job.delivery.message
+    # An imported `originId` alone can be another job's.
+    return job, [message["originId"], message["taskKey"]] if "taskId" in message else [message["id"]]
