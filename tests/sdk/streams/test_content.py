@@ -22,7 +22,7 @@ from runstate.llm.adapters.streamed_call import StreamedCall
 from runstate.testing import server
 from tests.earlier_build import baseline_tree
 from tests.sdk.durable.scene import define, wait_for
-from tests.sdk.durable.test_model_calls import REQUEST, URL, USAGE
+from tests.sdk.durable.test_model_calls import REQUEST, STREAMED, URL, USAGE, stream_of
 from tests.sdk.streams.chat import CUT, Chat, page_of
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving
@@ -31,7 +31,7 @@ EVERYTHING = {"reasoning": True, "tools": True}
 CHOSEN = {"reasoning": True, "tools": ["refund", "web_search_call"]}
 
 
-def parts_after(choice, api, events, request):
+def parts_after(choice, api, events, request, asks_for_stream=True):
     """Return the kind, name and text of each part, after a response and the request that follows it."""
     parts = {}
 
@@ -42,11 +42,11 @@ def parts_after(choice, api, events, request):
     routine = SimpleNamespace(
         name="", number=0, execution=SimpleNamespace(store=SimpleNamespace(lock=threading.Lock()))
     )
-    call = StreamedCall(routine, stream, api)
+    call = StreamedCall(routine, stream, api, asks_for_stream=asks_for_stream)
     for event in events:
         call.on_event(event)
     key = call.end(failed=False, is_cut_off=False) or "none"
-    StreamedCall(routine, stream, api).begin(request)
+    StreamedCall(routine, stream, api, asks_for_stream=asks_for_stream).begin(request)
     return [[part.kind, part.name, text.replace(key, "KEY")] for part, text in parts.items()]
 
 
@@ -56,6 +56,9 @@ def test_formats(case):
     assert parts_after(CHOSEN, *given) == case["parts"]
     assert parts_after(True, *given) == [part for part in case["parts"] if part[0] == "model"]
     assert parts_after({"text": False}, *given) == []
+    named_tools = [part[:2] for part in case["parts"] if part[0] in ("tool", "tool-result")]
+    assert [part[:2] for part in parts_after(CHOSEN, *given, asks_for_stream=False)] == named_tools
+    assert parts_after(EVERYTHING, *given, asks_for_stream=False) == []
 
 
 def test_large_arguments_and_results_are_shortened_and_marked():
@@ -77,18 +80,26 @@ def calls(*names):
     return [{"id": name, "function": {"name": name, "arguments": f'"{name} arguments"'}} for name in names]
 
 
+def respond(request):
+    body = json.loads(request.content)
+    reply = {"choices": [{"delta" if body.get("stream") else "message": body["reply"], "finish_reason": "stop"}]}
+    reply["usage"] = USAGE
+    if body.get("stream"):
+        return stream_of(f"data: {json.dumps(reply)}\n\n".encode(), b"data: [DONE]\n\n")
+    return httpx2.Response(200, json=reply)
+
+
 class Support(Chat):
     """The provider replies with the message that the program passes to `reply_with`."""
 
     def __init__(self, client, name, blocking=False):
         super().__init__(client, name, blocking)
-        self.connect(lambda request: httpx2.Response(200, json=json.loads(request.content)["reply"]), rpm=100_000)
+        self.connect(respond, rpm=100_000)
 
-    async def reply_with(self, *, after=(), **message):
+    async def reply_with(self, *, after=(), request=STREAMED, **message):
         results = [{"role": "tool", "tool_call_id": name, "content": text} for name, text in after]
         asked = [{"role": "assistant", "tool_calls": calls(*(name for name, _ in after))}]
-        reply = {"choices": [{"message": message, "finish_reason": "stop"}], "usage": USAGE}
-        async for _ in self.chunks(URL, {**REQUEST, "messages": [*asked, *results], "reply": reply}):
+        async for _ in self.chunks(URL, {**request, "messages": [*asked, *results], "reply": message}):
             pass
 
     def run(self, program, **options):
@@ -233,6 +244,55 @@ def test_step_without_a_stream_shows_only_its_questions_at_any_depth(client, nam
                 client.question(piece.part).answer(True)
     assert (shown(job), chat.sent) == (["Shown."], 4)
     assert "PRIVATE" not in all_bytes(job)
+
+
+@pytest.mark.parametrize("blocking", [False, True])
+def test_guardrail_that_asks_for_no_stream_stays_out(client, name, blocking):
+    @step
+    async def is_safe():
+        await chat.reply_with(request=REQUEST, reasoning="PRIVATE", content="PRIVATE 4111", tool_calls=calls("PRIVATE"))
+
+    async def program():
+        await is_safe()
+        await chat.reply_with(content="How can I help?")
+        return "How can I help?"
+
+    chat = Support(client, name, blocking)
+    job = chat.run(program, stream=EVERYTHING)
+    assert shown(job) == ["How can I help?"]
+    assert "PRIVATE" not in all_bytes(job)
+
+
+def test_response_without_a_stream_appears_when_it_becomes_the_result_after_a_wake(client, name):
+    answer = "A long answer. " * 1000
+
+    @step
+    async def draft():
+        await chat.reply_with(request=REQUEST, content=answer)
+        return answer.strip()
+
+    async def program():
+        text = await draft()
+        await chat.reply_with(request=REQUEST, content="PRIVATE")
+        if chat.passes == 1:
+            raise RetryLater(0)
+        return text
+
+    chat = Support(client, name)
+    job = chat.run(program)
+    assert [(each.kind, each.step, each.text) for each in job.stream()] == [("model", "draft", answer.strip())]
+    assert "PRIVATE" not in all_bytes(job)
+
+
+@pytest.mark.parametrize(("stream", "step_streams"), [({"text": False}, True), (True, False)])
+def test_hidden_response_stays_out_although_it_becomes_the_result(client, name, stream, step_streams):
+    @step(stream=step_streams)
+    async def draft():
+        await chat.reply_with(request=REQUEST, content="PRIVATE")
+        return "PRIVATE"
+
+    chat = Support(client, name)
+    assert shown(chat.run(draft, stream=stream)) == []
 
 
 def test_agent_without_model_text_shows_only_what_it_writes(client, name):

@@ -84,11 +84,12 @@ def test_lead_with_a_sub_agent_a_wake_and_a_cut_answer(each_chat, caplog):
     assert not [each for each in caplog.messages if "stream" in each.replace(chat.name, "")]
 
 
-def test_call_without_streaming_is_one_piece(chat):
+def test_result_of_a_call_without_streaming_is_one_piece(chat):
     chat.connect(lambda _: httpx2.Response(200, json=REPLY), rpm=100)
 
     async def program():
         await chat.post()
+        return "Hi"
 
     assert [(each.kind, each.text) for each in stream_of_run(chat, program)] == [("model", "Hi")]
 

@@ -26,7 +26,7 @@ class StreamedCall:
         on_event: Takes the events of the response. What is not chosen is not even looked for.
     """
 
-    def __init__(self, routine: Routine, stream: JobStream, api: Api, *, asks_for_stream: bool = True) -> None:
+    def __init__(self, routine: Routine, stream: JobStream, api: Api, *, asks_for_stream: bool) -> None:
         self._lock = routine.execution.store.lock
         self._stream = stream
         self._api = api

@@ -27,7 +27,7 @@ export class StreamedCall {
   #reasoning: Part | undefined;
   #hasReasoning = false;
 
-  constructor({ name, number }: Routine, stream: JobStream, api: Api, asksForStream = true) {
+  constructor({ name, number }: Routine, stream: JobStream, api: Api, asksForStream: boolean) {
     this.#stream = stream;
     this.#choice = asksForStream ? stream.choice : onlyNamedTools(stream.choice);
     this.#api = api;

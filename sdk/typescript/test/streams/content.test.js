@@ -6,7 +6,7 @@ import { ask, ConfigError, DivergedError, NonRetryableError, part, RetryLater, s
 import { StreamedCall } from '../../dist/llm/streamed-call.js';
 import { parseChoice } from '../../dist/operations/streams/choices.js';
 import { JobStream } from '../../dist/operations/streams/job-streams.js';
-import { connect, REPLY, REQUEST } from '../durable/models.js';
+import { connect, REPLY, REQUEST, sse as event, STREAMED, streamOf } from '../durable/models.js';
 import { test } from '../durable/scene.js';
 import { cases } from '../support/fixtures.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';
@@ -16,14 +16,14 @@ const EVERYTHING = { reasoning: true, tools: true };
 const CHOSEN = { reasoning: true, tools: ['refund', 'web_search_call'] };
 
 /** Returns the kind, name and text of each part, after a response and the request that follows it. */
-function partsAfter(choice, { api, events, next }) {
+function partsAfter(choice, { api, events, next }, asksForStream = true) {
   const parts = new Map();
   const add = (id, text, { reset } = {}) => parts.set(id, (reset ? '' : (parts.get(id) ?? '')) + text);
   const stream = new JobStream({ add, hasDetails: true }, parseChoice(choice));
-  const call = new StreamedCall({ name: '', number: 0 }, stream, api);
+  const call = new StreamedCall({ name: '', number: 0 }, stream, api, asksForStream);
   events.forEach((event) => call.add(event));
   const key = call.end({ failed: false, isCutOff: false }) ?? 'none';
-  new StreamedCall({ name: '', number: 0 }, stream, api).begin(() => next);
+  new StreamedCall({ name: '', number: 0 }, stream, api, asksForStream).begin(() => next);
   return [...parts].map(([{ kind, name = null }, text]) => [kind, name, text.replace(key, 'KEY')]);
 }
 
@@ -35,6 +35,11 @@ for (const each of cases('stream_content', 'calls')) {
       each.parts.filter(([kind]) => kind === 'model'),
     );
     assert.deepEqual(partsAfter({ text: false }, each), []);
+    assert.deepEqual(
+      partsAfter(CHOSEN, each, false).map((part) => part.slice(0, 2)),
+      each.parts.filter(([kind]) => kind.startsWith('tool')).map((part) => part.slice(0, 2)),
+    );
+    assert.deepEqual(partsAfter(EVERYTHING, each, false), []);
   });
 }
 
@@ -66,14 +71,16 @@ const calls = (...names) => names.map((name) => ({ id: name, function: { name, a
 /** Returns a function that gets a message from the provider. `after` has the results of tools, by name. */
 function replier(s, options = { rpm: 100_000 }) {
   const respond = ({ body }) => {
-    const { reply } = JSON.parse(body);
+    const { reply, stream } = JSON.parse(body);
+    const chunk = { ...REPLY, choices: [{ delta: reply, finish_reason: 'stop' }] };
+    if (stream && !reply.status) return streamOf(event(chunk), event('[DONE]'));
     return Response.json({ ...REPLY, choices: [{ message: reply, finish_reason: 'stop' }] }, { status: reply.status });
   };
   const post = connect(s, respond, options);
-  return async (reply, after = {}) => {
+  return async (reply, after = {}, request = STREAMED) => {
     const results = Object.entries(after).map(([name, content]) => ({ role: 'tool', tool_call_id: name, content }));
     const messages = [{ role: 'assistant', tool_calls: calls(...Object.keys(after)) }, ...results];
-    await (await post({ ...REQUEST, messages, reply })).text();
+    await (await post({ ...request, messages, reply })).text();
   };
 }
 
@@ -172,6 +179,45 @@ test('shows only the questions of a step without a stream, at any depth', async 
   assert.deepEqual(pageOf(await reader.ended), ['Shown.']);
   assert.doesNotMatch(await allBytes(s.job), /PRIVATE/);
 });
+
+test('leaves out a guardrail that asks for no stream', async (s) => {
+  const reply = replier(s);
+  const verdict = { reasoning: 'PRIVATE', content: 'PRIVATE 4111', tool_calls: calls('PRIVATE') };
+  const handler = async () => {
+    await step(() => reply(verdict, {}, REQUEST), { name: 'is_safe' })();
+    await reply({ content: 'How can I help?' });
+    return 'How can I help?';
+  };
+  assert.deepEqual(pageOf(await runAgent(s, handler, { stream: EVERYTHING })), ['How can I help?']);
+  assert.doesNotMatch(await allBytes(s.job), /PRIVATE/);
+});
+
+test('shows a response without a stream when it becomes the result after a wake', async (s) => {
+  const reply = replier(s);
+  const answer = 'A long answer. '.repeat(1000);
+  const draft = step(async () => (await reply({ content: answer }, {}, REQUEST), answer.trim()), { name: 'draft' });
+  const pieces = await runAgent(s, async () => {
+    const text = await draft();
+    await reply({ content: 'PRIVATE' }, {}, REQUEST);
+    if (s.firstTime('drafted')) throw new RetryLater(0);
+    return text;
+  });
+  assert.deepEqual(
+    pieces.map((each) => [each.kind, each.step, each.text]),
+    [['model', 'draft', answer.trim()]],
+  );
+});
+
+for (const [what, stream, stepStreams] of [
+  ['an agent without text', { text: false }, true],
+  ['a step without a stream', true, false],
+]) {
+  test(`leaves out the response of ${what}, although it becomes the result`, async (s) => {
+    const reply = replier(s);
+    const write = async () => (await reply({ content: 'PRIVATE' }, {}, REQUEST), 'PRIVATE');
+    assert.deepEqual(await runAgent(s, step(write, { name: 'draft', stream: stepStreams }), { stream }), []);
+  });
+}
 
 test('says that a handler waits for the meter, and reads what is stored without waiting', async (s) => {
   const reply = replier(s, { rpm: 1, timeout: '1h' });
