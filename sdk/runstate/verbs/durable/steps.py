@@ -29,9 +29,9 @@ from runstate.verbs.context import context, use_context
 from runstate.verbs.declarations import check_attempts
 from runstate.verbs.durable.context_changes import warning_of_changes
 from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
-from runstate.verbs.lost_jobs import refuse_wait, warn_if_unrecorded
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
+from runstate.verbs.owners import check_job, refuse_wait, require_job, warn_if_unrecorded
 from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
 from runstate.verbs.wrapper import check_function
 
@@ -147,10 +147,9 @@ class _Steps:
         tools.declare(keys.name, getattr(function, "__name__", ""))
 
     def routine(self) -> Routine | FakeRoutine | None:
-        """Return the routine that records a call. Warn if a handler's thread or task seems to have lost it."""
-        if (routine := ROUTINE.get() or fake_routine()) is None:
-            warn_if_unrecorded(f"step {self._keys.name!r}")
-        return routine
+        """Return the routine that records a call. Refuse a call that belongs in another history."""
+        require_job(f"step {self._keys.name!r}")
+        return ROUTINE.get() or fake_routine()
 
     async def call(self, routine: Routine | FakeRoutine, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         outer = context()
@@ -316,6 +315,7 @@ async def areceive_any(topics: Collection[str], *, timeout: Duration | None = No
 async def _receive(
     verb: str, topics: Collection[str], timeout: Duration | None, *, blocking: bool, close: bool = False
 ) -> tuple[str, Any] | None:
+    check_job(verb)
     if (routine := ROUTINE.get() or fake_routine()) is None:
         raise refuse_wait(
             verb,

@@ -43,6 +43,7 @@ from runstate.verbs.context import RunContext, context
 from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import CallKey, KeyMaker
+from runstate.verbs.owners import require_run
 from runstate.verbs.runs import Run, used_run
 from runstate.verbs.wrapper import check_function, wrap_function
 
@@ -125,7 +126,7 @@ def once(
     def make(current: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
         if (routine := ROUTINE.get()) is not None:
             routine.note_work(keys.name)
-        return _OnceHooks(current.check_thread(f"once {keys.name!r}"), settings, keys.key(args, kwargs))
+        return _OnceHooks(require_run(current, f"once {keys.name!r}"), settings, keys.key(args, kwargs))
 
     wrapper = wrap_function(run, function, Layer(make, has_callbacks=key is not None, stores_result=True))
     vars(wrapper).update(forget=forget, aforget=aforget)

@@ -14,8 +14,7 @@ from runstate._runtime.reporting import report_once
 from runstate._runtime.surrogates import join_surrogates
 from runstate.errors import ConfigError
 from runstate.keys import check_name
-from runstate.verbs import stray_threads
-from runstate.verbs.lost_jobs import warn_if_stray_task
+from runstate.verbs.owners import check_job, warn_if_stray
 
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # controls, line breaks, lone surrogates
 
@@ -41,6 +40,7 @@ def part(name: str) -> Iterator[Callable[[str], None]]:
     name = join_surrogates(check_name(name, "part"))
     if _UNPRINTABLE.search(name):
         raise ConfigError(f"part: must be a printable name, not {name!r:.80}")
+    check_job(f"part {name!r}")
     owner = ROUTINE.get()
     if owner is None:
         _warn_if_unrecorded(name)
@@ -85,8 +85,4 @@ def _warn_if_unrecorded(name: str) -> None:
             ("unrecorded part", job.delivery.queue_id),
         )
     elif job is None and any(execution.job.streams for execution in RUNNING.copy()):
-        problem = f"part {name!r} is not streamed"
-        if stray_threads.is_stray():
-            report_once(f"{problem}, because its thread belongs to no job. {stray_threads.REMEDY}")
-        else:
-            warn_if_stray_task(problem)
+        warn_if_stray(f"part {name!r} is not streamed")

@@ -310,6 +310,7 @@ class OnceCall {
     try {
       await this.#countUnstarted(body, signal);
       const token = body.token!;
+      this.#call.once = { key: target.key, workId: body.workId! };
       const lease = await space.track(
         {
           label: `once '${target.key}'`,
