@@ -22,8 +22,9 @@ from runstate.config import parse_outage_grace
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
+from runstate.verbs import owners
 from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
-from runstate.verbs.queues.executor import hook_thread_pools, install_executor
+from runstate.verbs.queues.executor import install_executor
 from runstate.verbs.queues.hook_queues import define_hook
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
@@ -66,7 +67,7 @@ if TYPE_CHECKING:
         repeatable_tools: Collection[str]
         outage_grace: Duration | None
         stream: bool | StreamContent
-        thread_pools: bool
+        thread_pools: bool | None
 
     class _Options(_AgentOptions[I], total=False):
         durable: bool
@@ -114,7 +115,7 @@ class QueueVerbs(Verbs):
         repeatable_tools: Collection[str] = (),
         outage_grace: Duration | None = None,
         stream: bool | StreamContent = False,
-        thread_pools: bool = False,
+        thread_pools: bool | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -173,9 +174,9 @@ class QueueVerbs(Verbs):
             stream: Whether a durable job passes the text of its model calls, its `part` blocks and its open questions
                 to the readers of `Job.stream`. Only workers need to declare it. Pass
                 `StreamContent` to add reasoning and tools, or to leave out the text of models.
-            thread_pools: Whether the work that a durable job submits to any `ThreadPoolExecutor` belongs to that job,
-                for frameworks that run tools in their own pool. Background work that outlives its job is interrupted at
-                its next step or model call.
+            thread_pools: Whether a durable job records the steps and model calls of the work that it submits to a
+                `ThreadPoolExecutor`. By default, it does. With `False`, that work stays in the job's run, but every
+                replay repeats it.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -216,6 +217,7 @@ class QueueVerbs(Verbs):
             grace_seconds,
             partial(define_hook, self.agent),
         )
+        owners.install()
         queue = OpenQueue(self._run, name, settings)
         _warn_if_history_expires(queue)
         return queue if handler is None else with_handler(queue, handler)
@@ -450,12 +452,13 @@ def _durable_settings(
     tools: Collection[str],
     retries: RetryPolicy,
     stream: bool | StreamContent,
-    thread_pools: bool,
+    thread_pools: bool | None,
 ) -> ExecutionSettings | None:
     choice = parse_choice(stream)
-    for option, value in {"thread_pools": thread_pools, "durable": durable}.items():
-        if not isinstance(value, bool):
-            raise ConfigError(f"{option}: must be True or False, not {value!r:.80}")
+    if not isinstance(durable, bool):
+        raise ConfigError(f"durable: must be True or False, not {durable!r:.80}")
+    if not (thread_pools is None or isinstance(thread_pools, bool)):
+        raise ConfigError(f"thread_pools: must be True or False, not {thread_pools!r:.80}")
     if isinstance(tools, str) or not isinstance(tools, Collection) or not all(isinstance(one, str) for one in tools):
         raise ConfigError(f'repeatable_tools: must be a list of names, such as ["search"], not {tools!r:.80}')
     given = {
@@ -465,7 +468,7 @@ def _durable_settings(
         "keep_history": keep is not None,
         "repeatable_tools": bool(tools),
         "stream": choice is not None,
-        "thread_pools": thread_pools,
+        "thread_pools": bool(thread_pools),
     }
     if not durable:
         if name := next(filter(given.get, given), None):
@@ -475,7 +478,6 @@ def _durable_settings(
         raise ConfigError("replay_timeout: must be more than 0")
     keep_ms = None if keep is None else math.ceil(1000 * parse_delay(keep, "keep_history"))
     pause_seconds = None if pause_after is None else parse_duration(pause_after, "pause_after")
-    hook_thread_pools()
     return ExecutionSettings(
         seconds,
         version,

@@ -55,6 +55,7 @@ from runstate.verbs.jobs import (
     question_of,
     sender_fields,
 )
+from runstate.verbs.owners import check_run
 from runstate.verbs.question_rows import list_questions
 from runstate.verbs.queues import failed_jobs, job_keys, schedules
 from runstate.verbs.queues.failures import HOOKS_RUN
@@ -573,7 +574,7 @@ class Queue(Generic[I, R]):
 
     def _sender(self) -> Run:
         """Return the run of the jobs that the caller sends now."""
-        return self.run.current().check_thread(f"queue {self.name!r}")
+        return check_run(self.run.current(), f"queue {self.name!r}")
 
     async def address(self, run: Run | None = None, *, may_have_ended: bool = False) -> Address:
         """Join the run and declare the queue. Runs on the private loop. `may_have_ended` applies to a run with a key.

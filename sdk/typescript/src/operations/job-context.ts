@@ -5,7 +5,7 @@
  * If it is aborted, JavaScript cannot stop the handler, so the SDK refuses it everything that spends or waits.
  */
 
-import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
+import { LeaseLostError, NonRetryableError, type RunstateError, StoppedError } from '../errors.js';
 import { callStorage } from '../runtime/call-state.js';
 import { abortable, LinkedController, onAbort, withController } from '../runtime/signals.js';
 import { isSameSpace, type Space } from '../session/space.js';
@@ -66,6 +66,8 @@ export class JobContext {
   pendingIn: readonly string[] = [];
   /** The IDs of the runs whose `finish` waits for the end of the attempt, because their end would cancel the job. */
   ownRuns: readonly (string | undefined)[] = [];
+  /** The ID of the run that its worker serves. */
+  workerRunId: string | undefined;
   /** The claims, slots and reservations that its calls have acquired, and may still hold. */
   resources: Resource[] = [];
   /** The number of its calls that wait for something other than jobs, such as a timer. */
@@ -114,6 +116,11 @@ export class JobContext {
   /** Whether the job itself has ended, and not only this attempt or a run. */
   get wasCancelled(): boolean {
     return ['CANCELLED', 'NOT_NEEDED', 'DEADLINE_PASSED'].includes(this.#endReason ?? '');
+  }
+
+  /** Whether the attempt has ended by itself, as opposed to running or having been aborted. */
+  get isSettled(): boolean {
+    return !this.#running && !this.#takenBack && this.#endReason === undefined;
   }
 
   noteAcquired(resource: Resource): void {
@@ -191,11 +198,23 @@ export class JobContext {
     return this.#finishedRuns.size === 0 ? send() : this.#finishRuns().then(send);
   }
 
+  /** Throws if this is the run of the job's worker, and its end would cancel other requests. */
+  async refuseToEndOthers(scopeId: string, verb: 'finish' | 'stop'): Promise<void> {
+    if (scopeId !== this.workerRunId) return;
+    const request = { params: { scopeId }, query: { exceptTaskId: this.taskId } };
+    if (!(await this.space.call('GET /scopes/{scopeId}/keyed-tasks', request)).hasUnfinished) return;
+    throw new NonRetryableError(
+      `failed to ${verb} run ${scopeId}: the worker serves that run, and its child runs have unfinished jobs, which may ` +
+        "be other customers'. To end only this job's request, send the job under `use`. To end them all, do so outside a handler.",
+    );
+  }
+
   #finishRuns(): Promise<unknown> {
     const finish = (scopeId: string): Promise<void> =>
-      sendWithRetries(this.space, `failed to finish run ${scopeId}`, () =>
-        this.space.call('POST /scopes/{scopeId}/complete', { params: { scopeId } }),
-      );
+      sendWithRetries(this.space, `failed to finish run ${scopeId}`, async () => {
+        await this.refuseToEndOthers(scopeId, 'finish'); // a request may have arrived since the handler's call
+        await this.space.call('POST /scopes/{scopeId}/complete', { params: { scopeId } });
+      });
     return (this.#finishing ??= Promise.all([...this.#finishedRuns].map(finish)));
   }
 

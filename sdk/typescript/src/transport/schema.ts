@@ -940,6 +940,9 @@ export interface components {
             expiresAt: string | null;
             createdAt: string;
         };
+        KeyedTasks: {
+            hasUnfinished: boolean;
+        };
         Keys: {
             keys: components["schemas"]["ListedKey"][];
             nextCursor: string | null;
@@ -3014,6 +3017,12 @@ export interface components {
             };
             "POST /scopes/{scopeId}/complete": {
                 response: components["schemas"]["ScopeView"];
+            };
+            "GET /scopes/{scopeId}/keyed-tasks": {
+                query: {
+                    exceptTaskId?: string;
+                };
+                response: components["schemas"]["KeyedTasks"];
             };
             "GET /spending": {
                 query: {
