@@ -144,6 +144,7 @@ def _variants(service, made, key):
             {"task_id": durable["taskId"], "bodies": True},
             {"task_id": durable["taskId"], "number": 1},
         ],
+        "tasks.restore-cost": [{"cost": "0.0004"}],
         "tasks.restore-steps": [{"history_id": "tsk_imported", "last_record": 1}],
         "messages.append-steps": [leased | {"format": 1, "discard": [1]}],
         "streams.append": [{"writes": [delivery | {"stream": {"first": 1, "pieces": [{"key": "a", "text": "Hi"}]}}]}],

@@ -23,6 +23,7 @@ The `budget` that these functions take is an account (see `accounts`).
 To reserve atomically with other resources, call `shortage` and then `reserve` in one operation.
 """
 
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -33,7 +34,7 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
-from runstate_statemachine.primitives.budgets import accounts, amounts, spending
+from runstate_statemachine.primitives.budgets import accounts, amounts, spending, task_costs
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.keys import KEYS
 from runstate_statemachine.primitives.budgets.state import Budget
@@ -75,6 +76,7 @@ class Reservation(Record, frozen=True):
         estimated: The spending report counts the provisional charge as an estimate.
         orphaned: It expires early, and accepts partial settlements after that.
         message_id: The message whose handler made it. It ends with a dead worker's delivery.
+        task_id: The task whose cost includes its charges.
     """
 
     id: str
@@ -102,6 +104,7 @@ class Reservation(Record, frozen=True):
     estimated: bool | UnsetType = UNSET
     orphaned: bool | UnsetType = UNSET
     message_id: str | UnsetType = UNSET
+    task_id: str | UnsetType = UNSET
 
     @property
     def account_id(self) -> str:
@@ -138,6 +141,10 @@ class Reservation(Record, frozen=True):
     def release_at_ms(self) -> int | None:
         """When an active reservation is released. One that is charged instead holds its money until the sweep."""
         return self.settle_by_ms if self.state == ACTIVE and not self.charge_on_expiry else None
+
+
+# These get each change of what a reservation with a `task_id` is charged.
+TASK_OBSERVERS: list[Callable[[Context, Reservation, spending.Totals], None]] = []
 
 
 def next_deadline_ms(reservation: Reservation) -> int | None:
@@ -281,6 +288,7 @@ def reserve(
     model: str | UnsetType = UNSET,
     charge_key: str | UnsetType = UNSET,
     message_id: str | UnsetType = UNSET,
+    task_id: str | UnsetType = UNSET,
 ) -> Reservation:
     """Reserve an amount. `shortage` must have returned None."""
     budget = current(context, budget)
@@ -300,6 +308,7 @@ def reserve(
         model=model,
         charge_key=charge_key,
         message_id=message_id,
+        task_id=task_id,
         key=budget.key or UNSET,
         amount_minor=amounts.split(amount),
         left_minor=amounts.split(amount),
@@ -377,6 +386,7 @@ def charge(
         estimated = (charged if report.estimated else 0) - (replaced if reservation.estimated else 0)
     calls = int(not reservation.parts and bool(charged or report.input_tokens or report.output_tokens))
     _spend(context, budget, after, added, report.totals(added, calls, estimated))
+    _count_for_task(context, budget, after, charged - replaced, (charged if report.estimated else 0) - replaced)
     return after, charged
 
 
@@ -399,12 +409,21 @@ def expire(context: Context, reservation: Reservation) -> None:
     _emit(context, "budget.settled", budget, after, charged=left, uncharged=0, remaining=0)
     added = spending.totals(left, int(not reservation.parts), 0, 0, left if after.estimated else 0)
     _spend(context, budget, after, left, added)
+    _count_for_task(context, budget, after, left, left)
 
 
 def _spend(context: Context, budget: Budget, reservation: Reservation, amount: int, added: spending.Totals) -> None:
     _require_covered(context, accounts.charge(context, budget, amount, reservation.scope_id))
     if context.feature_level >= 2:
         spending.record(context, context.rows(budgets.BUDGETS)[reservation.budget_id], reservation, added)
+
+
+def _count_for_task(context: Context, budget: Budget, reservation: Reservation, amount: int, estimated: int) -> None:
+    """A task's cost has no periods, so a correction counts in full even after a reset of the budget."""
+    if reservation.task_id is not UNSET:
+        unit = 10 ** (budget.scale - task_costs.SCALE)
+        for observe in TASK_OBSERVERS:
+            observe(context, reservation, task_costs.money(amount // unit, estimated // unit))
 
 
 def void(context: Context, reservation: Reservation, work_key: str) -> StoredResponse:

@@ -131,6 +131,7 @@ class HistoryRecord(Record, frozen=True):
     answer: int | UnsetType = UNSET
     answered_by: str | UnsetType = UNSET
     closes: str | UnsetType = UNSET
+    waited_ms: int | UnsetType = UNSET
 
     @property
     def content_bytes(self) -> int:

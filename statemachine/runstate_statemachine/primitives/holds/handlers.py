@@ -76,7 +76,8 @@ class AcquireHold(Request, frozen=True):
         model: The model that the money is spent on, for the spending report.
         tentative: If the key of a budget refuses this request, the client will ask again, perhaps for less. The refusal
             emits no `budget.key-refused`, and does not put the key at its cap.
-        task_id: The task whose handler is asking. Its status then shows a wait.
+        task_id: The task whose handler is asking. Its status then shows a wait. With `model`, its cost includes what
+            the first budget in USD is charged.
     """
 
     scope_id: Id
@@ -184,7 +185,7 @@ def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaitin
         holder=request.holder,
         session=request.holder_session,
         lease_seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,
-        needs=_needs(context, run, request.requirements),
+        needs=_needs(context, run, request),
         charge_on_expiry=request.on_expiry == "CHARGE",
         since_ms=context.wall_now_ms,
         due_ms=0,
@@ -201,8 +202,10 @@ def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaitin
     return _waiting(context, holds.wait_for(context, hold, shortage))
 
 
-def _needs(context: Context, run: runs.Run, wanted: HoldRequirements) -> tuple[Need, ...]:
+def _needs(context: Context, run: runs.Run, request: AcquireHold) -> tuple[Need, ...]:
     """Resolve the requirements, and put them in the order in which the hold waits for them."""
+    wanted = request.requirements
+    task_id = request.task_id if request.model is not UNSET and context.feature_level >= 9 else None
     money = dict(resolve(context, Requirements(wanted.pools, wanted.quotas, wanted.budgets)).money())
     ranked: list[tuple[int, Need]] = []  # the narrowest first: a run's money, other keys, shared resources
     for kind, one in [(QUOTA, one) for one in wanted.quotas] + [(POOL, one) for one in wanted.pools]:
@@ -216,6 +219,9 @@ def _needs(context: Context, run: runs.Run, wanted: HoldRequirements) -> tuple[N
         fields: dict[str, Any] = {"amount_minor": amounts.split(money[budget.id])}
         if (key := accounts.for_run(context, budget, run).key) is not None:
             fields["position"] = position
+        if task_id is not None and budget.currency == "USD":
+            fields["task_id"] = task_id
+            task_id = None  # the other budgets are charged for the same call
         need = Need(BUDGET, budget.id, budget.name, key, units, 0, budget.scale, **fields)
         ranked.append((2 if key is None else 0 if budget.per_run else 1, need))
     if not ranked:

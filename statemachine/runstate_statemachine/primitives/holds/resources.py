@@ -38,6 +38,7 @@ class Need(Record, frozen=True):
         taken_id: Once taken, the ID of the quota or its key, of the grant, or of the reservation.
         rate: The settings of the quota when it was taken.
         position: For a budget's key, which is waited for first, its position among the budgets of the request.
+        task_id: For one budget of a model call, the task whose cost includes the charge.
     """
 
     kind: str
@@ -51,6 +52,7 @@ class Need(Record, frozen=True):
     taken_id: str = ""
     rate: Rate | None = None
     position: int | UnsetType = UNSET
+    task_id: str | UnsetType = UNSET
 
     @property
     def amount(self) -> int:
@@ -156,7 +158,14 @@ def take(context: Context, need: Need, scope_id: str, lease: Lease, *, charge: b
         grant = pools.begin(context, resource, need.units, scope_id, lease.holder, lease.session, seconds)
         return replace(need, taken_id=grant.id)
     reservation = reservations.reserve(
-        context, resource, scope_id, lease.holder, need.amount, charge_on_expiry=charge, model=model
+        context,
+        resource,
+        scope_id,
+        lease.holder,
+        need.amount,
+        charge_on_expiry=charge,
+        model=model,
+        task_id=need.task_id,
     )
     return replace(need, taken_id=reservation.id)
 

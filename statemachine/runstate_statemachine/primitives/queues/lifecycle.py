@@ -25,7 +25,7 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
-from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets import reservations, task_costs
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.job_waits import state as job_waits
 from runstate_statemachine.primitives.queues import activity as queue_activity
@@ -411,6 +411,7 @@ def _delete(context: Context, message: Message) -> None:
         histories.delete_with(context, message.history_id, message.id)
     for hook in DELETED_HOOKS:
         hook(context, message)
+    task_costs.forget(context, message.id)
     context.rows(MESSAGES).delete(message.id)
 
 
@@ -510,6 +511,7 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     for message in found:
         if message.state in UNSETTLED:
             message = cancel(context, message, runs.ENDED_REASON)
+        task_costs.forget(context, message.id)
         rows.delete(message.id)  # also for a move, because indexes rely on a fixed path
         if (newest := _continued_by(context, message)) is not None and scope_id not in newest.path:
             _keep(context, message, path=newest.path, key_released=True, submission_id=UNSET)

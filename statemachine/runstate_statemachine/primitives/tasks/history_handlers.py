@@ -49,7 +49,7 @@ BODY_LENGTH_MAX = 60_000
 TOPICS_MAX = 64
 KEEP_MS_MAX = 365 * 86_400_000
 QUESTION_BYTES_MAX = 32_768
-LATER_FIELDS = {"records.topics": 5, "records.question": 7, "records.closes": 7}
+LATER_FIELDS = {"records.topics": 5, "records.question": 7, "records.closes": 7, "records.waitedMs": 9}
 
 STORED_MESSAGE_FORMAT = 4  # whose workers read a message from the payload store
 _STORED_MESSAGE = re.compile(rb'\{"\$runstate\.message":\{"sha256":"[0-9a-f]{64}","bytes":\d+\}\}')
@@ -71,7 +71,8 @@ class NewRecord(Request, frozen=True, kw_only=True):
     `name` is the model, the step's name or the topic. `parent` is the step in which the call was made. An `outcome`
     `ends` a step or wait. That of a wait `receives` a pending message, or else the wait timed out. `failed` marks an
     error. `until` is the deadline of a wait. A wait for several topics lists them in `topics`, and its `name` is only
-    shown. `durationMs`, the tokens and the `cost` in USD describe a model call.
+    shown. `durationMs`, the tokens and the `cost` in USD describe a model call. `waitedMs` is how long it had
+    waited for limits before that.
 
     A wait can have a `question`, which is any JSON value of up to 32 KiB. Its `name` is then the question's ID: a
     random string of up to 64 letters, digits, `_` and `-`.
@@ -97,6 +98,7 @@ class NewRecord(Request, frozen=True, kw_only=True):
     topics: Annotated[tuple[Name, ...], Meta(min_length=2, max_length=TOPICS_MAX)] | None = None
     question: Payload | UnsetType = UNSET
     closes: Name | None = None
+    waited_ms: Count | None = None
 
 
 class AppendSteps(Request, frozen=True):
@@ -234,6 +236,7 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
         body=new.body,
         question=question,
         closes=new.closes or UNSET,
+        waited_ms=UNSET if new.waited_ms is None else new.waited_ms,
         failed=new.failed or UNSET,
         estimated=new.estimated or UNSET,
         until_ms=UNSET if new.until is None else time_ms(new.until),

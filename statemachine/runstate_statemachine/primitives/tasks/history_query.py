@@ -73,6 +73,7 @@ class StepView(Response, frozen=True, kw_only=True):
     until: str | UnsetType = UNSET
     topics: tuple[str, ...] | UnsetType = UNSET
     duration_ms: int | UnsetType = UNSET
+    waited_ms: int | UnsetType = UNSET
     input_tokens: int | UnsetType = UNSET
     output_tokens: int | UnsetType = UNSET
     cost: str | UnsetType = UNSET
@@ -269,6 +270,7 @@ def step_view(view: View, record: HistoryRecord, *, bodies: bool) -> StepView:
         until=UNSET if record.until_ms is UNSET else time_text(record.until_ms),
         topics=record.topics,
         duration_ms=record.duration_ms,
+        waited_ms=record.waited_ms,
         input_tokens=record.input_tokens,
         output_tokens=record.output_tokens,
         cost=record.cost,

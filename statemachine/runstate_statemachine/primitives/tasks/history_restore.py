@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Audit, operation
+from runstate_statemachine.primitives.budgets import task_costs
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import Ending, History, HistoryRecord, MessageState
 from runstate_statemachine.primitives.histories.state import HISTORIES
@@ -93,7 +94,7 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     To add more, repeat the request with the next records or messages. Those that exist are skipped. `lastRecord` is the
     number up to which the records are then complete. A task that has succeeded keeps their content only until
     `keptUntil`, and so does its `input`. With `undone`, a retry discards the records. Fails with CONFLICT if the task
-    is running, was retried, or has a history of its own.
+    is running, was retried, or has a history of its own. The `cost` of the records is added to the task's.
     """
     task = lifecycle.find_task(context, request.task_id)
     found = histories.find(context, task.history_id)
@@ -105,6 +106,9 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     for record in request.records:
         if record.number > history.last_record:
             history = histories.add_record(context, history, _stored(history, record))
+            if record.cost is not None and context.feature_level >= 9:
+                paid = task_costs.recorded(record.cost, is_estimate=record.estimated)
+                task_costs.add(context, task.space, task.id, paid)
     for sent in request.messages:
         if sent.number > history.last_message:
             if sent.number > history.last_message + 1 or task_histories.find_key(

@@ -30,6 +30,7 @@ from msgspec import UNSET
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.budgets import task_costs
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.job_waits.state import RETRIED
 from runstate_statemachine.primitives.queues import backlog, lifecycle
@@ -262,6 +263,7 @@ def _link(context: Context, old: Message, successor_id: str, run: Run, generatio
         raise ApiError(CONFLICT, text, state=state_of(context, old), taskId=old.task_id, **undo.details)
     released = old.scope_id == run.id or (old.key_released if context.feature_level >= 4 else UNSET)
     context.rows(MESSAGES).put(msgspec.structs.replace(old, retried_as=successor_id, key_released=released))
+    task_costs.add(context, old.space, successor_id, task_costs.total_of(context, old.id))
     facts = event_subject(old) | {"retriedAs": task_id_of(successor_id), "generation": generation}
     context.emit_payload("task.resubmitted", ("task", old.task_id), old.scope_id, facts)
     if context.feature_level >= 7:
