@@ -4,7 +4,6 @@ import pytest
 from playwright.sync_api import expect
 
 import runstate.testing
-from runstate_statemachine.diagnostics.tasks.cost import READS_MAX
 from tests.api.support.durable_job import DurableJob
 from tests.console.screen import PHONE, screen
 from tests.console.swarm import HOSTILE, empty_swarm
@@ -64,10 +63,13 @@ def test_a_child_opens_to_its_own_children_and_leads_back_up(lead, console):
 def test_cost_includes_sub_agents_and_says_when_it_is_partial(lead, console):
     europe = child(lead, "europe")
     for job in (lead, europe, child(europe, "acme")):
-        job.model()
+        job.pay()
+    lead.model(waitedMs=30_000)
     console.open("tasks", lead.id)
-    expect(console.main).to_contain_text("Cost with sub-agents: 0.0012 USD.")
-    europe.append("note", READS_MAX)
+    expect(console.main).to_contain_text("Cost of the job and its sub-agents: 0.0012 USD.")
+    expect(console.main.locator(".calls")).to_contain_text("1.25 s (waited 30 s)")
+    from_before_the_upgrade = {"cost": "0.0008", "estimatedCost": "0", "withoutHistory": 0, "partial": True}
+    console.page.route("**/cost", lambda route: route.fulfill(json=from_before_the_upgrade))
     console.page.reload()
     expect(console.main).to_contain_text("at least 0.0008 USD. This total is partial")
 

@@ -65,8 +65,8 @@ def test_lists_nested_calls_restarts_and_totals(console, job):
     )
     expect(console.main.locator(".calls .note")).to_have_text(
         [
-            "3 model calls, 2 steps and 1 restart. 3 600 input and 240 output tokens. Cost: 0.3004 USD, including "
-            "0.2 estimated (~) and 0.2 for discarded calls.",
+            "3 model calls, 2 steps and 1 restart. 3 600 input and 240 output tokens. Cost of these calls: 0.3004 USD, "
+            "including 0.2 estimated (~) and 0.2 for discarded calls.",
             "Pending messages: 1 on “chat”.",
         ]
     )
@@ -322,7 +322,8 @@ def test_attempts_and_totals_are_those_of_the_cli(console, job, capsys):
     expect(entries).to_contain_text(["succeeded", "Paused 2 times", "TimeoutError: no answer"])
     note = (
         "{modelCalls} model calls, {steps} step and {restarts} restarts. 3 600 input and {outputTokens} output tokens. "
-        "Cost: {cost} USD, including {estimatedCost} estimated (~) and {discardedCost} for discarded calls."
+        "Cost of these calls: {cost} USD, including {estimatedCost} estimated (~) and {discardedCost} for discarded "
+        "calls."
     )
     expect(console.main.locator(".calls .note")).to_have_text(note.format(**totals))
 

@@ -77,6 +77,14 @@ class DurableJob:
         usage = {"durationMs": 1250, "inputTokens": 1200, "outputTokens": 80, "cost": cost}
         return self.append("model", **{"name": "gpt-4o", **usage, **fields})
 
+    def pay(self, cost="0.0004", **fields):
+        """Charge a model call to the job, as a meter does."""
+        self.do("PUT", "/budgets/by-name/openai", {"currency": "USD", "scale": 2, "limitMinor": "500"})
+        call = {"scopeId": self._where["scopeId"], "holder": "w", "holderSession": "w", "taskId": self.id}
+        requirements = {"budgets": [{"name": "openai", "reserve": cost}]}
+        hold = self.do("POST", "/holds", call | {"model": "gpt-4o", "requirements": requirements})
+        self.do("POST", f"/holds/{hold['holdId']}/settle", {"token": hold["token"], **fields})
+
     def write(self, *pieces):
         """Append pieces to the job's stream."""
         stream = {"first": self._pieces + 1, "pieces": pieces}

@@ -1,4 +1,4 @@
-"""A job's ancestors, its children and the jobs that it waits for, for `runstate explain`."""
+"""A job's ancestors, its children, its cost and the jobs that it waits for, for `runstate explain`."""
 
 from collections.abc import Iterator
 from datetime import datetime
@@ -14,11 +14,9 @@ CHILDREN_SHOWN = 30
 
 
 def fetch_family(space: SpaceReader, task: Row) -> Row:
-    """Return a task's family with the first page of its children. If it has any, `cost` is what all have spent."""
+    """Return a task's family with the first page of its children. `cost` is what all have spent."""
     family = space.get(f"/tasks/{task['id']}/family", limit=CHILDREN_SHOWN)
-    if family["counts"]:
-        family["cost"] = space.get(f"/tasks/{task['id']}/cost")
-    return family
+    return family | {"cost": space.get(f"/tasks/{task['id']}/cost")}
 
 
 def family_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:
@@ -34,19 +32,18 @@ def family_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:
             yield f"… and {len(awaited) - SHOWN_NAMES_MAX} more; --json prints them all"
     if family["counts"]:
         yield from ("", *_children_lines(family, task, now))
-    if (cost := family.get("cost")) and (Decimal(cost["cost"]) or cost["partial"]):
-        yield from _cost_lines(cost)
+    if Decimal(family["cost"]["cost"]) or family["cost"]["partial"]:
+        yield from ("", *_cost_lines(family["cost"]))
 
 
 def _cost_lines(cost: Row) -> Iterator[str]:
     estimated = f", including {cost['estimatedCost']} estimated" if Decimal(cost["estimatedCost"]) else ""
     amount = f"{'at least ' if cost['partial'] else ''}{cost['cost']} USD"
-    yield f"Cost with sub-agents: {amount}{estimated}"
+    yield f"Cost of the job and its sub-agents: {amount}{estimated}"
     if cost["partial"]:
         yield "This total is partial, because the family is too large for one read"
     if cost["withoutHistory"]:
         yield f"It omits any model calls of {pluralize(cost['withoutHistory'], 'job')} without a history"
-    yield "A call that a kill or a stop cuts off is counted only by `runstate spending`"
 
 
 def _name(task: Row) -> str:

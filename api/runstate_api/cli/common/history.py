@@ -22,6 +22,7 @@ from runstate_statemachine.schema.plurals import pluralize
 HEADINGS = ("STEP", "KIND", "NAME", "STATE", "TOOK", "TOKENS IN", "OUT", "USD")
 STEPS_SHOWN = 50
 DEPTH_MAX = 8  # deeper calls are not indented further
+WAIT_SHOWN_MS = 1_000  # every model call waits for at least one request to the cluster
 
 
 def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Row | None:
@@ -133,14 +134,17 @@ def _cells(record: Row, depth: int, oldest: int) -> tuple[object, ...]:
     state = "discarded" if record.get("discarded") else record["state"].replace("_", " ")
     if "abandonedAfterMs" in record:
         state = "abandoned"
-    took = None
-    if "durationMs" in record:
-        seconds = record["durationMs"] / 1000
-        took = f"{seconds:.2f}s" if seconds < 10 else format_duration(seconds)
+    took = _time_text(record["durationMs"]) if "durationMs" in record else None
+    if took is not None and record.get("waitedMs", 0) >= WAIT_SHOWN_MS:
+        took += f" (waited {_time_text(record['waitedMs'])})"
     cost = f"~{record['cost']}" if "cost" in record and record.get("estimated") else record.get("cost")
     tokens = record.get("inputTokens"), record.get("outputTokens")
     kind = "question" if record.get("isQuestion") else record["kind"]
     return record["number"], kind, name, state, took, *tokens, cost
+
+
+def _time_text(ms: int) -> str:
+    return f"{ms / 1000:.2f}s" if ms < 10_000 else format_duration(ms / 1000)
 
 
 def _total_lines(totals: Row) -> Iterator[str]:
@@ -151,7 +155,7 @@ def _total_lines(totals: Row) -> Iterator[str]:
     if totals["cost"] is not None:
         parts = {"estimatedCost": "estimated (~)", "discardedCost": "for discarded calls"}
         of_which = " and ".join(f"{totals[field]} {text}" for field, text in parts.items() if Decimal(totals[field]))
-        yield f"Cost: {totals['cost']} USD" + (f", including {of_which}" if of_which else "")
+        yield f"Cost of these calls: {totals['cost']} USD" + (f", including {of_which}" if of_which else "")
 
 
 def _content_advice(history: Row, task: Row, now: datetime) -> Iterator[str]:

@@ -18,6 +18,7 @@ from runstate_statemachine.primitives.budgets.boundaries import UPGRADES
 from runstate_statemachine.primitives.budgets.keys import KEYS
 from runstate_statemachine.primitives.budgets.spending import BY_MODEL, BY_TAG
 from runstate_statemachine.primitives.budgets.state import BUDGETS
+from runstate_statemachine.primitives.budgets.task_costs import COSTS
 from runstate_statemachine.primitives.groups.cancellation import CANCELLATIONS
 from runstate_statemachine.primitives.groups.members import MEMBERS
 from runstate_statemachine.primitives.groups.state import GROUPS
@@ -29,6 +30,7 @@ from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas.state import QUOTAS
+from runstate_statemachine.primitives.tasks import costs
 from runstate_statemachine.primitives.tasks.hooks import HOOKS
 from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS
 from runstate_statemachine.primitives.work_limits.state import LIMITS
@@ -39,11 +41,11 @@ from runstate_statemachine.store.snapshot import RECORD_ERRORS, Loader, Snapshot
 from runstate_statemachine.store.tables import Table
 from runstate_statemachine.tenancy.spaces import SPACES
 
-ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS, SENT)
+ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS, SENT, COSTS)
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
     *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, SETTINGS_HISTORIES),
-    *(JOB_WAITS, CANCELLATIONS, HOOKS),
+    *(JOB_WAITS, CANCELLATIONS, HOOKS, costs.UPGRADES),
 )
 BATCH_RECORDS = 8  # batches load faster, but a record can have over 100 KB
 SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size

@@ -17,13 +17,14 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_cluster.runtime.text_files import NOT_UTF_8
 from runstate_statemachine.schema.plurals import pluralize
 
-FORMAT = 8  # which the exporter writes
-FORMATS = (1, 2, 3, 4, 5, 7, FORMAT)
+FORMAT = 9  # which the exporter writes
+FORMATS = (1, 2, 3, 4, 5, 7, 8, FORMAT)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
 REFERENCES = ("scopeId", "parentId", "mailboxId", "groupId", "taskId")  # fields that hold the ID of an earlier line
 REMEMBERED = ("run", "mailbox", "timer", "schedule", "group")
+REFERRED_TO = ("groupId", "hasHistory", "hasCost")  # fields of a task whose ID a later line can hold
 LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "backlogLimit"}  # by line type
 OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.
@@ -35,7 +36,7 @@ Line = dict[str, Any]
 
 def is_remembered(line: Line) -> bool:
     """Return whether an import keeps the line's ID. There can be millions of other lines."""
-    return line["type"] in REMEMBERED or (line["type"] == "task" and ("groupId" in line or "hasHistory" in line))
+    return line["type"] in REMEMBERED or (line["type"] == "task" and not line.keys().isdisjoint(REFERRED_TO))
 
 
 def read_lines(file: Path) -> Iterator[tuple[int, Line]]:

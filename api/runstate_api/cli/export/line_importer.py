@@ -268,9 +268,9 @@ class LineImporter:
         else:
             self._replay(line, discard | _pick(line, "cause"))
 
-    def _history(self, line: Line) -> None:
+    def _add_to_task(self, route: str, line: Line) -> None:
         try:
-            self._call("POST", f"/tasks/{line['taskId']}/steps", _fields(line, "taskId"))
+            self._call("POST", f"/tasks/{line['taskId']}/{route}", _fields(line, "taskId"))
         except ApiResponseError as error:
             if error.code == "NOT_FOUND":  # the task's TTL has passed while the import was interrupted
                 raise DeadlinePassedError from None
@@ -416,7 +416,8 @@ class LineImporter:
         "workLimit": lambda self, line: self._create("/work-limits", line),
         "once": _once,
         "task": _task,
-        "history": _history,
+        "history": lambda self, line: self._add_to_task("steps", line),
+        "cost": lambda self, line: self._add_to_task("cost", line),
         "message": _message,
         "mailboxSettings": _mailbox_settings,
         "timer": _timer,

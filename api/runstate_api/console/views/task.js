@@ -10,7 +10,7 @@ import { ancestors, kindName, loadQueues, loadRuns, queueName, runName, taskName
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/common/alerts.js';
 import { applicationType } from '../components/common/event_row.js';
-import { ancestorPath, childrenSection, loadFamily } from '../components/jobs/family.js';
+import { ancestorPath, childrenSection, costNote, loadFamily } from '../components/jobs/family.js';
 import { historySection } from '../components/jobs/history.js';
 import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadOpenRows } from '../components/jobs/step_content.js';
@@ -228,7 +228,7 @@ function show(data, _, query) {
     runName(run.id))))}
 ${head(h`<span class="kind">${kind === 'task' ? 'Job' : 'Message'}</span> ${taskName(work)} ${
   alert ? state('STUCK') : taskState(work)}`,
-  h`${sub}${family && ancestorPath(family)}`, actions(data))}
+  h`${sub}${family && ancestorPath(family)}${family && costNote(family)}`, actions(data))}
 ${open && statusBanner(data, onlyWaits)}
 ${waitBanners(work)}
 ${outcomeBanner(work)}

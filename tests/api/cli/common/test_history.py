@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_statemachine.diagnostics.tasks.cost import READS_MAX
+from runstate_api.cli.common.family import family_lines
 from tests.api.support.durable_job import DurableJob
 
 
@@ -56,7 +56,7 @@ def test_totals_are_exact_and_include_discarded_and_estimated_calls(space, job):
         "3 model gpt-4o discarded 1.25s 1200 80 0.000000000004",
         "Total: 3 model calls",
         "Tokens: 3600 input, 240 output",
-        "Cost: 0.300000000004 USD, including 0.2 estimated (~) and 0.000000000004 for discarded calls",
+        "Cost of these calls: 0.300000000004 USD, including 0.2 estimated (~) and 0.000000000004 for discarded calls",
     ]
 
 
@@ -132,15 +132,28 @@ def test_explain_leads_from_a_parent_to_its_children_and_back(space, job):
     assert re.findall(r"tsk_\w+", space.run(*command.split()).out) == [waiting.id]
 
 
-def test_explain_adds_the_cost_of_sub_agents_and_says_what_it_lacks(space, job):
-    job.model()
-    DurableJob(job.do, "plain", parentId=job.id).start()
-    DurableJob(job.do, "acme", parentId=job.id).start().model(estimated=True)
-    out = space.run("explain", job.id).out
-    assert "Cost with sub-agents: 0.0008 USD, including 0.0004 estimated\nIt omits any model calls of 1 job" in out
-    assert "a stop cuts off is counted only by `runstate spending`" in out
-    job.append("note", READS_MAX)
-    assert "at least 0.0004 USD\nThis total is partial" in space.run("explain", job.id).out
+def test_explain_shows_the_cost_of_a_job_without_a_history_and_adds_its_sub_agents(space, job):
+    job.pay()
+    assert "Cost of the job and its sub-agents: 0.0004 USD\n" in space.run("explain", job.id).out
+    DurableJob(job.do, "acme", parentId=job.id).start().pay(estimated=True)
+    assert "its sub-agents: 0.0008 USD, including 0.0004 estimated\n" in space.run("explain", job.id).out
+
+
+def test_explain_says_what_the_cost_of_a_job_from_before_the_upgrade_lacks():
+    cost = {"cost": "0.0004", "estimatedCost": "0", "withoutHistory": 1, "partial": True}
+    family = {"ancestors": [], "moreAncestors": False, "counts": {}, "cost": cost}
+    text = "\n".join(family_lines(family, {}, datetime.now(UTC)))
+    assert "at least 0.0004 USD\nThis total is partial" in text
+    assert text.endswith("It omits any model calls of 1 job without a history")
+
+
+def test_a_long_wait_for_a_limit_is_shown_beside_the_time_of_the_model(space, job):
+    job.model(waitedMs=4)
+    job.model(waitedMs=30_000)
+    assert steps(space, job)[1:3] == [
+        "1 model gpt-4o succeeded 1.25s 1200 80 0.0004",
+        "2 model gpt-4o succeeded 1.25s (waited 30s) 1200 80 0.0004",
+    ]
 
 
 def receive_one_of_two(job):

@@ -41,7 +41,7 @@ def move(tmp_path, monkeypatch):
         backup, file, old = tmp_path / "backup", tmp_path / "export", api.space
         backup.write_bytes(b"".join(back_up_machine(api.replica.machine, "n1")))
         export(old, str(file), str(backup), None)
-        assert json.decode(file.read_bytes().splitlines()[0])["format"] == 8
+        assert json.decode(file.read_bytes().splitlines()[0])["format"] == 9
         api.replica.advance(after_ms)
         while api.space == old:
             with suppress(Interrupted):
@@ -87,12 +87,28 @@ async def test_jobs_and_schedules_keep_every_option(api, move):
     await post(api, "/tasks", where | sent, taskKey="failed", input=1)
     await end(api, await admit(api, where), "nack", retry=False)
     await post(api, "/tasks", where | sent, taskKey="waiting", input=2)
-    scheduled = {name: value for name, value in sent.items() if name not in {*TRACE, "unstreamed"}}
+    scheduled = {name: value for name, value in sent.items() if name not in {*TRACE, "unstreamed", "inputHash"}}
     await post(api, "/schedules", where | scheduled, name="hourly", everySeconds=3600)
     _, after = await move(api)
     moved = {one.key: options.given(one) for one in after.messages("FAILED", "READY")}
     ttl_left_ms = pytest.approx(HOUR_MS, abs=60_000)  # it counts from the end of a task
     assert moved == {"failed": EVERY_OPTION | {"ttl_ms": ttl_left_ms}, "waiting": EVERY_OPTION | {"ttl_ms": HOUR_MS}}
+
+
+@served
+async def test_a_job_keeps_its_cost_with_and_without_a_history(api, move):
+    where = await locate(api)
+    for key in ("plain", "durable"):
+        await post(api, "/tasks", where, taskKey=key)
+        taken = await admit(api, where)
+        if key == "durable":
+            records = [{"number": 1, "kind": "model", "body": "", "cost": "0.0004"}]
+            await end(api, taken, "steps", format=1, records=records)
+        await post(api, f"/tasks/{taken['taskId']}/cost", cost="0.1604", estimatedCost="0.16")
+        await end(api, taken)
+    await move(api)
+    costs = [await api.call("GET", f"/tasks/{task['id']}/cost") for task in (await tasks(api)).values()]
+    assert [(each["cost"], each["estimatedCost"]) for each in costs] == [("0.1604", "0.16")] * 2
 
 
 @served

@@ -25,11 +25,13 @@ async function loadTree(taskId, query, page) {
   return family;
 }
 
-/** Like `loadTree`. If the task has children, `cost` is what all have spent. */
+/** Like `loadTree`. `cost` is what the task and its descendants have spent. */
 export async function loadFamily(taskId, query) {
-  const family = await loadTree(taskId, query, { limit: PAGE, cursor: query.children });
-  if (family && Object.keys(family.counts).length > 0) family.cost = await find(at`tasks/${taskId}/cost`);
-  return family;
+  const [family, cost] = await Promise.all([
+    loadTree(taskId, query, { limit: PAGE, cursor: query.children }),
+    find(at`tasks/${taskId}/cost`),
+  ]);
+  return family && { ...family, cost };
 }
 
 /** The path from the first ancestor down to the parent. */
@@ -64,15 +66,14 @@ function tree({ counts, waiting, children }, query) {
     children.map((child) => item(child, query))}</ul>`;
 }
 
-function costNote(cost) {
+export function costNote({ cost }) {
   if (!cost || !(Number(cost.cost) || cost.partial)) return false;
   const estimated = Number(cost.estimatedCost) > 0 && `, including ${amountOf(cost, 'estimatedCost')} estimated`;
   const partial = cost.partial && ' This total is partial, because the family is too large for one read.';
   const omitted = cost.withoutHistory > 0 &&
     ` It omits any model calls of ${pluralize(cost.withoutHistory, 'job')} without a history.`;
-  return h`<p class="note">Cost with sub-agents: ${cost.partial && 'at least '}<b>${
-    amountOf(cost, 'cost')} USD</b>${estimated}.${partial}${omitted}
-    A call that a kill or a stop cuts off is counted only in the run's spending.</p>`;
+  return h` <span class="cost">Cost of the job and its sub-agents: ${cost.partial && 'at least '}<b>${
+    amountOf(cost, 'cost')} USD</b>${estimated}.${partial}${omitted}</span>`;
 }
 
 /** The section is omitted if the task has no children. */
@@ -80,6 +81,6 @@ export function childrenSection(family, query) {
   const total = Object.values(family.counts).reduce((sum, count) => sum + count, 0);
   const pager = h`<p class="pager">${query.children && button('query', 'First', '', ['children', ''])}${
     family.nextCursor && button('query', 'Next', '', ['children', family.nextCursor])}</p>`;
-  const content = h`${tree(family, query)}${pager}${costNote(family.cost)}`;
+  const content = h`${tree(family, query)}${pager}`;
   return total > 0 && section('Children', content, mut(num(total)), 'family');
 }

@@ -13,6 +13,7 @@ import { button, id, mut, section, state, table } from '../common/widgets.js';
 const PAGE = 100;
 const NAMED_MAX = 5; // topics
 const DEPTH_MAX = 8; // deeper calls are not indented further
+const WAIT_SHOWN_MS = 1000; // every model call waits for at least one request to the cluster
 const COLUMNS = ['#Step', '~Name', 'State', '#Took', '#Tokens in', '#Tokens out', '#USD'];
 const KINDS = { model: 'model call', step: 'step', wait: 'wait', question: 'question' };
 const STATES = {
@@ -50,9 +51,11 @@ function recordState(record, task) {
   return state(idle ? 'WAITING' : STATES[record.state], record.state.replace('_', ' '));
 }
 
+const timeText = (ms) => (ms < 10000 ? `${(ms / 1000).toFixed(2)} s` : span(ms));
+
 /** oldest: the first number under the same title. A record names its step if that is older. */
 function cells(record, task, oldest, query) {
-  const { number, parent, path, discarded, durationMs: ms } = record;
+  const { number, parent, path, discarded, durationMs: ms, waitedMs } = record;
   const retry = !discarded && workButton('retryFromStep', 'Retry from here…', 'quiet', [task.id, number]);
   return [
     number,
@@ -60,7 +63,7 @@ function cells(record, task, oldest, query) {
       discarded ? h`<s>${recordName(record)}</s>` : rowToggle(record, recordName(record), query)} ${
       parent < oldest && mut(`in step ${parent}`)}</span>`,
     recordState(record, task),
-    ms != null && (ms < 10000 ? `${(ms / 1000).toFixed(2)} s` : span(ms)),
+    ms != null && h`${timeText(ms)}${waitedMs >= WAIT_SHOWN_MS && h` ${mut(h`(waited ${timeText(waitedMs)})`)}`}`,
     ...[record.inputTokens, record.outputTokens].map((tokens) => tokens != null && num(tokens)),
     record.cost && `${record.estimated ? '~' : ''}${amountOf(record, 'cost')}`,
     ...(canRetry(task) ? [retry] : []),
@@ -93,7 +96,8 @@ function totals(placed) {
     .flatMap(([records, text]) => (records.length ? `${cost(records)} ${text}` : []));
   return h`<p class="note">${joinNames(counts.filter(([n]) => n).map(([n, noun]) => pluralize(n, noun)))}. ${
     counts[0][0] > 0 && `${tokens('inputTokens')} input and ${tokens('outputTokens')} output tokens. `}${
-    priced.length > 0 && h`Cost: <b>${cost(priced)} USD</b>${parts[0] && `, including ${joinNames(parts)}`}.`}</p>`;
+    priced.length > 0 && h`Cost of these calls: <b>${cost(priced)} USD</b>${
+      parts[0] && `, including ${joinNames(parts)}`}.`}</p>`;
 }
 
 function messageNote(title, history, messageState, remark) {
