@@ -70,6 +70,7 @@ class CreateScope(Request, frozen=True):
     """`childLimit` is the maximum number of direct children that can be active at once.
 
     `key` identifies a child among those of its parent. `tags` cannot be changed later, and descendants inherit them.
+    With `sharesCap`, a child that has a key still counts for its parent's total in a budget per run.
     """
 
     name: Name | None = None
@@ -78,6 +79,7 @@ class CreateScope(Request, frozen=True):
     child_limit: Annotated[int, Meta(ge=0, le=COUNT_MAX)] | None = None
     key: Key | None = None
     tags: Annotated[dict[TagName, TagValue], Meta(max_length=TAGS_MAX)] | None = None
+    shares_cap: bool = False
 
 
 class JoinRun(Request, frozen=True):
@@ -167,7 +169,7 @@ def _view(view: View, run: Run) -> ScopeView:
     statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created",),
-    later_fields={"key": 3, "tags": 3},
+    later_fields={"key": 3, "tags": 3, "shares_cap": 9},
 )
 def create(context: Context, request: CreateScope) -> ScopeView:
     """Create a run, or return the child that has this key.
@@ -183,7 +185,16 @@ def create(context: Context, request: CreateScope) -> ScopeView:
         require_child_allowed(context, parent, "parentId")
     tags = _own_tags({} if parent is None else tags_of(context, parent), request.tags or {})
     deadline_ms, limit = _ms(request.deadline), request.child_limit
-    run = add(context, request.name, deadline_ms, parent=parent, child_limit=limit, key=request.key, tags=tags)
+    run = add(
+        context,
+        request.name,
+        deadline_ms,
+        parent=parent,
+        child_limit=limit,
+        key=request.key,
+        tags=tags,
+        shares_cap=request.shares_cap,
+    )
     context.mark_created()
     return _view(context, run)
 

@@ -225,6 +225,7 @@ def _run_line(view: View, run: Run) -> Line:
         childLimit=run.child_limit,
         key=run.key or None,
         tags=dict(run.tags) if run.tags else None,
+        sharesCap=run.shares_cap or None,
         state=None if state == run_state.ACTIVE else state,
     )
 

@@ -335,6 +335,7 @@ def _facts(view: View, budget: Budget) -> dict[str, Any]:
 
 BY_NAME: Unique[Budget] = Unique(by=lambda b: (b.space, b.name))
 IN_SPACE: Ordered[Budget] = Ordered(group=lambda b: b.space, order=lambda b: b.id)
+IN_NAME_ORDER: Ordered[Budget] = Ordered(group=IN_SPACE.group, order=lambda b: b.name, fixed=True)
 
 BUDGETS = Table(
     "budgets",
@@ -342,7 +343,7 @@ BUDGETS = Table(
     key=lambda b: b.id,
     space=lambda b: b.space,
     weight=lambda b: 512 + len(b.name),
-    indexes=(BY_NAME, IN_SPACE),
+    indexes=(BY_NAME, IN_SPACE, IN_NAME_ORDER),
     due=(Due("budgets.reset", "wall", at=lambda b: b.resets_at_ms, run=_reset),),
 )
 

@@ -75,6 +75,7 @@ class BudgetStep(Request, frozen=True):
     amount: Exact
     settle_by: Time | None = None
     message_id: Id | UnsetType = UNSET
+    on_expiry: OnExpiry = "RELEASE"
 
 
 class HoldStep(Request, frozen=True):
@@ -135,7 +136,9 @@ def _single_request(call: BeginCall, step: Any) -> tuple[str, Any]:
             slots = AcquireUnits(step.permit_id, run, holder, session, step.units, step.lease_seconds, key=step.key)
             return "permits.acquire", slots
         case BudgetStep():
-            money = Reserve(step.budget_id, run, holder, UNSET, step.settle_by, step.amount, message_id=step.message_id)
+            money = Reserve(
+                step.budget_id, run, holder, UNSET, step.settle_by, step.amount, step.on_expiry, step.message_id
+            )
             return "budgets.reserve", money
     hold = AcquireHold(run, holder, session, step.requirements, step.lease_seconds, on_expiry=step.on_expiry)
     return "holds.acquire", hold
@@ -167,7 +170,12 @@ def _apply(context: Context, single: tuple[str, Any]) -> Any:
     events=("once.acquired", "once.lapsed", "once.exhausted", *ACQUIRE_EVENTS),
     shortcut=_known_outcome,
     since=2,
-    later_fields={"steps.once.ttlMs": 3, f"steps.hold.requirements.{THIRD_BUDGET}": 3, "steps.budget.messageId": 4},
+    later_fields={
+        "steps.once.ttlMs": 3,
+        f"steps.hold.requirements.{THIRD_BUDGET}": 3,
+        "steps.budget.messageId": 4,
+        "steps.budget.onExpiry": 9,
+    },
 )
 def begin(context: Context, request: BeginCall) -> CallBegun:
     """Acquire several resources in the given order, without waiting.

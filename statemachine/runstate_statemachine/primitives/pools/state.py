@@ -288,6 +288,7 @@ def _delete_if_idle(context: Context, pool: Pool) -> None:
 
 BY_NAME: Unique[Pool] = Unique(by=lambda p: (p.space, p.name) if p.key is UNSET else None)
 POOLS_IN_SPACE: Ordered[Pool] = Ordered(group=lambda p: p.space if p.key is UNSET else None, order=lambda p: p.id)
+IN_NAME_ORDER: Ordered[Pool] = Ordered(group=POOLS_IN_SPACE.group, order=lambda p: p.name, fixed=True)
 
 POOLS = Table(
     "permits",
@@ -295,7 +296,7 @@ POOLS = Table(
     key=lambda p: p.id,
     space=lambda p: p.space,
     weight=lambda p: 512 + len(p.name),
-    indexes=(BY_NAME, POOLS_IN_SPACE, *keyed.INDEXES),
+    indexes=(BY_NAME, POOLS_IN_SPACE, IN_NAME_ORDER, *keyed.INDEXES),
     due=(
         Due("permits.turn", "lease", at=lambda p: p.turn_at_ms, run=_resume_signalling),
         Due("permits.idle-key", "wall", at=keyed.check_at, run=_delete_if_idle),

@@ -245,6 +245,7 @@ def take(
     session: str,
     seconds: int,
     task_run_id: str = "",
+    charge_on_expiry: bool = False,
 ) -> AcquiredResources:
     """Acquire everything except the work limit slot. `shortage` must have returned None in this operation.
 
@@ -252,6 +253,7 @@ def take(
         scope_id: The run that will own the grants and reservations.
         seconds: Lease duration of the pool grants.
         task_run_id: The run that will own the reservations in the keys of split budgets instead.
+        charge_on_expiry: Whether the reservations are charged if they end with the lease.
     """
     if requirements is NO_REQUIREMENTS:
         return NOTHING_ACQUIRED
@@ -268,7 +270,9 @@ def take(
         budget = accounts.get(context, account_id)
         assert not budget.is_split, budget
         owner = scope_id if budget.key is None else task_run_id
-        reserved.append(reservations.reserve(context, budget, owner, holder, amount).id)
+        reserved.append(
+            reservations.reserve(context, budget, owner, holder, amount, charge_on_expiry=charge_on_expiry).id
+        )
     return AcquiredResources(tuple(grants), tuple(consumptions), tuple(reserved))
 
 
@@ -291,6 +295,6 @@ def release(context: Context, grants: tuple[str, ...], reserved: tuple[str, ...]
         reservation = context.rows(reservations.RESERVATIONS).get(reservation_id)
         if reservation is not None and reservations.state(context, reservation) == ACTIVE:
             if lease_left_ms is None:
-                reservations.settle_within(context, reservation, RESERVED_AFTER_MS)
+                reservations.settle_within(context, replace(reservation, charge_on_expiry=UNSET), RESERVED_AFTER_MS)
             else:
                 reservations.settle_within(context, replace(reservation, orphaned=True), lease_left_ms)

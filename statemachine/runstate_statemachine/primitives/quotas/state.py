@@ -343,6 +343,7 @@ def topics(allowance_id: str) -> tuple[Topic, ...]:
 
 BY_NAME: Unique[Quota] = Unique(by=lambda a: (a.space, a.name) if a.key is UNSET else None)
 IN_SPACE: Ordered[Quota] = Ordered(group=lambda a: a.space if a.key is UNSET else None, order=lambda a: a.id)
+IN_NAME_ORDER: Ordered[Quota] = Ordered(group=IN_SPACE.group, order=lambda a: a.name, fixed=True)
 
 QUOTAS = Table(
     "allowances",
@@ -350,7 +351,7 @@ QUOTAS = Table(
     key=lambda a: a.id,
     space=lambda a: a.space,
     weight=lambda a: 512 + len(a.name) + 16 * len(a.meter.log),
-    indexes=(BY_NAME, IN_SPACE, *keyed.INDEXES),
+    indexes=(BY_NAME, IN_SPACE, IN_NAME_ORDER, *keyed.INDEXES),
     due=(
         Due("allowances.turn", "wall", at=lambda a: a.turn_at_ms, run=_serve_waiters),
         Due("allowances.idle-key", "wall", at=keyed.check_at, run=_delete_if_idle),

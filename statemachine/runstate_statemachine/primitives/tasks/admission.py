@@ -15,6 +15,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, Offer, Park, operation
+from runstate_statemachine.primitives.budgets.reservation_handlers import OnExpiry
 from runstate_statemachine.primitives.queues import deliveries, lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
@@ -47,7 +48,7 @@ PASSED_OVER_MAX = 256  # tasks that the keys of budgets keep from starting, befo
 
 Omitted: TypeAlias = list[Literal["label", "ttl"]]
 
-LATER_FIELDS = {"history_format": 4, "build": 8, "leftovers": 8}
+LATER_FIELDS = {"history_format": 4, "build": 8, "leftovers": 8, "on_expiry": 9}
 ADMIT_ERRORS = (NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED)
 ADMIT_EVENTS = (
     "task.started",
@@ -75,6 +76,7 @@ class AdmitTask(Request, frozen=True):
     history_format: HistoryFormat | None = None
     build: Name | None = None
     leftovers: bool = False
+    on_expiry: OnExpiry = "RELEASE"
 
 
 class AdmitTasks(AdmitTask, frozen=True, kw_only=True):
@@ -194,7 +196,8 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     A task that `build` has declined is skipped too. With `leftovers`, so is every task that no build has declined.
 
     A split budget reserves from the key of the task's run. A task fails here, without an attempt, if its run lacks the
-    budget's tag or has spent its budget per run.
+    budget's tag or has spent its budget per run. With `onExpiry` CHARGE, a reservation that ends with the task's lease
+    is charged instead of released, until a final settlement replaces that charge.
     """
     dispatch.require_run(context, request.scope_id)
     return _admit(queues.find(context, request.mailbox_id), context, request)
@@ -280,7 +283,14 @@ def _admit(
     owner = run_id if run is UNSET else run.id
     task_run_id = _task_run(context, task).id if wanted.budgets else ""
     taken = queue_resources.take(
-        context, wanted, scope_id=owner, holder=holder, session=session, seconds=seconds, task_run_id=task_run_id
+        context,
+        wanted,
+        scope_id=owner,
+        holder=holder,
+        session=session,
+        seconds=seconds,
+        task_run_id=task_run_id,
+        charge_on_expiry=request.on_expiry == "CHARGE",
     )
     at_level_4 = context.feature_level >= 4
     redelivered = at_level_4 and _may_have_started(task)
