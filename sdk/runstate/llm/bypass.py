@@ -1,4 +1,4 @@
-"""Warn about a meter that spends freely beside another that charges a budget."""
+"""Warn about a meter that spends freely beside another that charges the same model to a budget of another name."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import Context
 
-from runstate._operations.lookup import put_by_name
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report
@@ -30,28 +29,24 @@ class BypassCheck:
     def note_call(self, space: Space, model: str, budgets: Sequence[Limit]) -> None:
         """Start a lookup in the background, if one is due. Runs on the private loop."""
         now = clock.monotonic()
-        if now >= self.due_at and all(budget.name != self._name for budget in budgets):
+        if now >= self.due_at and not budgets:
             self.due_at = now + self._interval_seconds
             self._interval_seconds *= 2
             # In an empty context, so that a lookup that finds nothing is no error in the caller's trace.
-            Context().run(private_loop().spawn_daemon, self._check(space, None if budgets else model))
+            Context().run(private_loop().spawn_daemon, self._check(space, model))
 
-    async def _check(self, space: Space, uncharged_model: str | None) -> None:
-        if (budget := await self._find(space, uncharged_model)) is not None:
+    async def _check(self, space: Space, model: str) -> None:
+        if (budget := await self._find(space, model)) is not None:
             self.due_at = math.inf
             report(
-                f"meter {self._name!r}: its calls are neither limited by budget {budget!r} nor charged to it. Pass the "
-                "same budget= and budgets= as the other meters. If this one should charge nothing, pass budgets={}."
+                f"meter {self._name!r}: its calls are neither limited by budget {budget!r} nor charged to it. Name it "
+                "in budgets=, as the other meters do. If this one should charge nothing, pass budgets={}."
             )
 
-    async def _find(self, space: Space, uncharged_model: str | None) -> str | None:
-        """Return a budget that has the meter's name, or that other meters charge for the model."""
+    async def _find(self, space: Space, model: str) -> str | None:
+        """Return a budget that other meters charge for the model."""
         with suppress(RunstateError):
-            await put_by_name(space, "budgets", self._name, {})
-            return self._name
-        if uncharged_model is not None:
-            with suppress(RunstateError):
-                for row in (await space.request("GET", "/spending", query={"by": "model"})).body["spending"]:
-                    if row["kind"] == "MODEL" and undated(row["name"]) == undated(uncharged_model):
-                        return str(row["budget"])
+            for row in (await space.request("GET", "/spending", query={"by": "model"})).body["spending"]:
+                if row["kind"] == "MODEL" and undated(row["name"]) == undated(model):
+                    return str(row["budget"])
         return None

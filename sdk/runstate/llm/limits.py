@@ -4,21 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any, Literal
 
 from runstate._operations.billing.spending import note_declared
 from runstate._runtime import money
+from runstate._session.session import Space
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.llm.model_names import find_entry
+from runstate.llm.stored_limits import read_stored
 from runstate.units import Amount, check_count
 from runstate.verbs.budget_settings import declared_budget_settings, parse_budget
+from runstate.verbs.declarations import Declaration
 
 # A hold waits for the first quota that is short, so the narrowest come first.
 QUOTAS = ("output_tpm", "input_tpm", "tpm", "rpm")
 OPTIONS = (*reversed(QUOTAS), "concurrency", "budget")
+_ORDER = (*QUOTAS, "concurrency", "budget")
 BUDGET_OPTIONS = ("limit", "per", "by", "warn_at")
 BUDGETS_PER_CALL = 4
 SHARED_COOLDOWN = "llm:cooldown"  # a meter without quotas uses its name as the key
@@ -35,7 +39,7 @@ class Limit:
         option: The option that declares it, such as `tpm`.
         kind: Its collection in the HTTP API.
         name: Its name in the space.
-        settings: The request fields that declare it.
+        settings: The request fields that declare it, or none if it must exist.
         pauses: The pauses after a 429 that start a cooldown on it.
         key: The key of the quota that calls use.
     """
@@ -49,11 +53,7 @@ class Limit:
 
 
 class Limits:
-    """The resources of one meter, by model.
-
-    Attributes:
-        pause_owner: Meters with the same one share their pauses. One without quotas bypasses those of the others.
-    """
+    """The resources of one meter, by model: those that it declares, and those stored at its last `refresh`."""
 
     def __init__(
         self,
@@ -67,40 +67,96 @@ class Limits:
         named = _parse_budgets(budgets)
         if models is not None and not isinstance(models, Mapping):
             raise ConfigError(f"models: must be a dict that maps each model to its limits, not {models!r:.80}")
-        self._shared = _checked(named + _parse(name, options, "", pauses=ALL_PAUSES))
-        self.pause_owner = name
-        if not any(limit.pauses for limit in self._shared):
-            self.pause_owner = _name(name, "cooldown")
-            self._shared.append(cooldown_quota(SHARED_COOLDOWN, name, ALL_PAUSES))
+        self._shared = _checked(named + _parse(name, options, ""))
         self._by_model = {}
-        self._has_own_quota = {}
         for model, own in (models or {}).items():
             what = f"models[{check_name(model, 'models')!r}]"
             if not isinstance(own, Mapping) or not set(own) <= set(OPTIONS):
                 raise ConfigError(f"{what}: must be a dict with any of {', '.join(OPTIONS)}, not {own!r:.80}")
-            limits = _parse(f"{name}:{model}", own, f"{what}: ", pauses=ALL_PAUSES)
-            has_quota = any(limit.pauses for limit in limits)
-            shared = named + _parse(name, options, "", pauses=()) if has_quota else self._shared
-            self._by_model[model] = _checked(limits + shared)
-            self._has_own_quota[model] = has_quota
-        for limit in chain(self._shared, *self._by_model.values()):
+            self._by_model[model] = _parse(f"{name}:{model}", own, f"{what}: ")
+            _checked(self._by_model[model] + self._shared)
+        declared = list(chain(self._shared, *self._by_model.values()))
+        self._declared_names = tuple(limit.name for limit in declared)
+        self._declarations = [Declaration(limit.kind, limit.name, limit.settings) for limit in declared]
+        self.declares_budget = any(limit.kind == "budgets" for limit in declared)
+        for limit in declared:
             if limit.kind == "budgets" and limit.settings:
                 note_declared(limit.name)
+        self._stored_names: Mapping[str, list[str]] = {}
+        self._stored_shared: list[Limit] = []
+        self._stored_by_model: dict[str, list[Limit]] = {}
+        self._of_model: dict[str, list[Limit]] = {}
+
+    def check_at_serve(self, space: Space) -> None:
+        """See `Declaration.check_at_serve`."""
+        for declaration in self._declarations:
+            declaration.check_at_serve(space)
+
+    async def refresh(self, space: Space) -> None:
+        """Add the limits that are stored under the meter's name. Runs on the private loop."""
+        names = (await read_stored(space, self._name, self._declared_names)).names
+        if names != self._stored_names:
+            by_model = _parse_stored(self._name, names)
+            self._stored_shared = by_model.pop("", [])
+            self._stored_by_model = by_model
+            self._stored_names = names
+            self._of_model = {}
 
     def of(self, model: str) -> list[Limit]:
-        """Return the resources that a call of this model acquires."""
-        return find_entry(self._by_model, model) or self._shared
+        """Return the resources that a call of this model acquires. Raises ConfigError if it has too many budgets."""
+        known = self._of_model  # `refresh` replaces it, in another thread
+        if model not in known:
+            known[model] = self._combine(model)
+        return known[model]
+
+    def _combine(self, model: str) -> list[Limit]:
+        own = find_entry(self._by_model, model) or []
+        declared = {(limit.kind, limit.name) for limit in own + self._shared}
+
+        def with_stored(limits: list[Limit], stored: list[Limit]) -> list[Limit]:
+            omitted = [limit for limit in stored if (limit.kind, limit.name) not in declared]
+            return sorted(limits + omitted, key=lambda limit: _ORDER.index(limit.option))
+
+        own = with_stored(own, find_entry(self._stored_by_model, model) or [])
+        shared = with_stored(self._shared, self._stored_shared)
+        if _has_quota(own):
+            shared = [replace(limit, pauses=()) for limit in shared]
+        elif not _has_quota(shared):
+            shared.append(cooldown_quota(SHARED_COOLDOWN, self._name, ALL_PAUSES))
+        return _checked(own + shared)
+
+    @property
+    def pause_owner(self) -> str:
+        """Names the meter in the keys of its pauses."""
+        return self._name if _has_quota(self._shared + self._stored_shared) else f"{self._name}:cooldown"
 
     def has_models(self) -> bool:
         return bool(self._by_model)
 
     def has_own_quota(self, model: str) -> bool:
-        """Return whether `models=` gives this model a quota."""
-        return bool(find_entry(self._has_own_quota, model))
+        """Return whether this model has a quota that other models do not share."""
+        return any(_has_quota(find_entry(each, model) or []) for each in (self._by_model, self._stored_by_model))
 
     def has_budget(self) -> bool:
         """Return whether any call is charged money."""
-        return any(limit.option == "budget" for each in (self._shared, *self._by_model.values()) for limit in each)
+        return self.declares_budget or bool(self._stored_names.get("budgets"))
+
+
+def _has_quota(limits: list[Limit]) -> bool:
+    return any(limit.kind == "allowances" for limit in limits)
+
+
+def _parse_stored(meter: str, names: Mapping[str, list[str]]) -> dict[str, list[Limit]]:
+    """Return the stored limits by model. Those of all models are under ""."""
+    found: dict[str, list[Limit]] = {}
+    for name in names["budgets"]:
+        found.setdefault(name[len(meter) + 1 :], []).append(Limit("budget", "budgets", name, {}))
+    for kind, options, pauses in (("allowances", QUOTAS, ALL_PAUSES), ("permits", ("concurrency",), ())):
+        for name in names[kind]:
+            model, _, option = name[len(meter) + 1 :].rpartition(":")
+            if option in options:
+                found.setdefault(model, []).append(Limit(option, kind, name, {}, pauses))
+    return found
 
 
 def cooldown_quota(name: str, key: str, pauses: tuple[Pause, ...]) -> Limit:
@@ -108,10 +164,10 @@ def cooldown_quota(name: str, key: str, pauses: tuple[Pause, ...]) -> Limit:
     return Limit("cooldown", "allowances", name, _bucket(1_000_000, 1), pauses, key)
 
 
-def _parse(prefix: str, options: Mapping[str, Any], where: str, *, pauses: tuple[Pause, ...]) -> list[Limit]:
+def _parse(prefix: str, options: Mapping[str, Any], where: str) -> list[Limit]:
     """`where` precedes the name of an option in error messages."""
     limits = [
-        _quota(option, prefix, check_count(options[option], where + option), pauses)
+        _quota(option, prefix, check_count(options[option], where + option))
         for option in QUOTAS
         if options.get(option) is not None
     ]
@@ -167,8 +223,8 @@ def _whole_cents(budget: Amount, what: str) -> str:
     )
 
 
-def _quota(option: str, prefix: str, units: int, pauses: tuple[Pause, ...]) -> Limit:
-    return Limit(option, "allowances", _name(prefix, option), _bucket(units, 60), pauses)
+def _quota(option: str, prefix: str, units: int) -> Limit:
+    return Limit(option, "allowances", _name(prefix, option), _bucket(units, 60), ALL_PAUSES)
 
 
 def _bucket(units: int, seconds: int) -> dict[str, Any]:

@@ -29,6 +29,7 @@ from runstate.verbs.calls.hooks import BillingHooks, CallHooks, StackableHooks
 from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext
 from runstate.verbs.declarations import Declaration
+from runstate.verbs.owners import check_budgets, check_run
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, check_callable, wrap_function
 
@@ -84,14 +85,15 @@ class Budget(BlockVerb[BudgetContext]):
         super().__init__(run)
         self.name = name
         self.declaration = Declaration("budgets", name, settings)
+        self.declaration.check_at_serve(run.space)
         self.label = f"budget {name!r}"
         self._reserve = PerCall(reserve, "reserve", money.parse)
         self._cost = cost
         self._timeout_ms = None if timeout is None else 1000 * parse_duration(timeout, "timeout")
         if on_expiry not in (None, *get_args(OnExpiry)):
             raise ConfigError(f'on_expiry: must be "release" or "charge", not {on_expiry!r:.80}')
-        self._charge_on_expiry = on_expiry == "charge"
-        self._uses_hold = timeout is not None or self._charge_on_expiry
+        self._charge_on_expiry = on_expiry != "release"
+        self._uses_hold = timeout is not None or on_expiry == "charge"
         if settings:
             note_declared(name)
 
@@ -101,11 +103,14 @@ class Budget(BlockVerb[BudgetContext]):
         run_id = (await run.join()).id
 
         async def open_charge(budget: Mapping[str, Any]) -> Charge:
+            check_budgets(run, self.label, [budget])
             if not amount:
                 raise ConfigError("reserve: must be more than 0; reserve the expected cost of the call")
             if self._uses_hold:
                 return HeldCharge(space, budget, run_id, await self._hold(space, run_id, amount))
-            held = await reserve(space, budget, run_id, amount, await expiry_fields(space))
+            held = await reserve(
+                space, budget, run_id, amount, await expiry_fields(space, charge=self._charge_on_expiry)
+            )
             return Charge(space, budget, run_id, [held["reservationId"]])
 
         try:
@@ -122,7 +127,8 @@ class Budget(BlockVerb[BudgetContext]):
         """Return the stage of `POST /calls/begin` that reserves the amount as `open_bill` does."""
         if self._uses_hold:
             return {"hold": hold_stage(self._requirements(amount), charge_on_expiry=self._charge_on_expiry)}
-        return {"budget": {"budgetId": budget_id, "amount": money.text(amount), **await expiry_fields(space)}}
+        expiry = await expiry_fields(space, charge=self._charge_on_expiry)
+        return {"budget": {"budgetId": budget_id, "amount": money.text(amount), **expiry}}
 
     def _requirements(self, amount: int) -> dict[str, Any]:
         return {"budgets": [{"name": self.name, "reserve": money.text(amount)}]}
@@ -169,7 +175,7 @@ class _BudgetHooks(BillingHooks):
 
     def __init__(self, run: Run, budget: Budget, amount: int) -> None:
         raise_if_attempt_ended()
-        self._run = run.check_thread(budget.label)
+        self._run = check_run(run, budget.label)
         self._budget = budget
         self._amount = amount
         if budget._timeout_ms is not None:
@@ -182,6 +188,7 @@ class _BudgetHooks(BillingHooks):
     async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
         if (found := self._budget.declaration.cached(space)) is None or not self._amount:
             return None
+        check_budgets(self._run, self._budget.label, [found])
         self._run_id, self._found = run_id, found
         self._stage = await self._budget.stage(space, found["id"], self._amount)
         return self._stage
@@ -239,8 +246,8 @@ class BudgetVerbs(Verbs):
         decimal places.
 
         A cost below the reservation releases the difference. A higher cost is charged in full, even above the limit. A
-        call that is cancelled while running is charged its reservation. A call that raises is charged what it passed to
-        `report_cost`.
+        call that is cancelled while running, or whose process dies, is charged its reservation. A call that raises is
+        charged what it passed to `report_cost`.
 
         A generator, or a stream that the function returns, is charged when it ends. If it is closed early, it is
         charged its reservation. As a context manager (`with` or `async with`), `budget` yields a `BudgetContext`.
@@ -254,8 +261,8 @@ class BudgetVerbs(Verbs):
                 a call costs what it passed to `report_cost`, or else `reserve`. A block cannot use it.
             limit: The spending limit. Creates the budget if it does not exist. If omitted, the budget must exist.
             per: `"day"`, `"week"` or `"month"` resets the spending at the start of each, in UTC, and `"never"` does
-                not. `"run"` instead keeps a separate total for the nearest run that has a key, or else the top-level
-                run. Requires `limit`.
+                not. `"run"` instead keeps a separate total for each request: the nearest run that has a key and that
+                no job has created, or else the top-level run. Requires `limit`.
             by: The name of a tag, such as `"customer"`. Each of its values has a separate total, and the call's run
                 must have the tag. Requires `limit`.
             warn_at: The amount of spending, at most `limit`, that emits the event `budget.soft-limit-reached` in the
@@ -264,7 +271,9 @@ class BudgetVerbs(Verbs):
             scale: The number of decimal places of the limit, from 0 to 9. Defaults to 2. Requires `limit`.
             timeout: How long a call waits for money that other calls have only reserved, in seconds or as a string such
                 as `"5m"`. By default, it does not wait.
-            on_expiry: What happens to the reservation if this process dies: `"release"` (the default) or `"charge"`.
+            on_expiry: What happens to the reservation if this process dies. By default, it is charged when the lease of
+                the call's job expires, or else after an hour. `"charge"` charges it within 30 seconds, and `"release"`
+                charges nothing.
 
         Raises:
             ConfigError: An argument is invalid. Also raised by a call if `cost` fails.

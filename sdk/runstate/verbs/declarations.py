@@ -12,8 +12,10 @@ import math
 import os
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_current
 from runstate._operations.resource_settings import NOUNS, is_below_soft_limit, patch, reworded
@@ -21,7 +23,7 @@ from runstate._runtime import money
 from runstate._runtime.reporting import report, report_once
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
-from runstate.errors import AuthError, ConfigError, ConflictError
+from runstate.errors import AuthError, ConfigError, ConflictError, NotFoundError
 from runstate.units import Duration, check_count, parse_duration
 
 AGENT_ATTEMPTS = 10  # with the default backoff, they outlast an outage of at least four minutes
@@ -31,6 +33,9 @@ _SETUP_ARGUMENTS = {"allowances": "limits", "permits": "slots", "budgets": "budg
 _IMMUTABLE_FIELDS = ("currency", "scale", "perRun", "byTag")
 _WINDOWS = {1: "second", 60: "minute", 3600: "hour", 86_400: "day"}
 
+# The latest declaration of each limit that a client's verbs and meters still have, by kind and name.
+_in_code: WeakKeyDictionary[Space, WeakValueDictionary[tuple[str, str], Declaration]] = WeakKeyDictionary()
+
 
 class Declaration:
     """The settings with which a verb declares a resource. Only a client's first declaration of them is sent."""
@@ -38,6 +43,12 @@ class Declaration:
     def __init__(self, kind: str, name: str, settings: Mapping[str, Any]) -> None:
         self._arguments = kind, name, settings
         self._key = kind, name, json.dumps(settings, sort_keys=True)
+
+    def check_at_serve(self, space: Space) -> None:
+        """Make a worker of this client check the declaration before it takes a job. Sends no request."""
+        kind, name, settings = self._arguments
+        if settings:
+            _in_code.setdefault(space, WeakValueDictionary())[kind, name] = self
 
     def cached(self, space: Space) -> Resource | None:
         """Return the resource if the client has declared it. It may have been deleted since."""
@@ -56,6 +67,15 @@ class Declaration:
 async def declare(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:
     """Like `declare_now`, but send only a client's first declaration of these settings."""
     return await Declaration(kind, name, settings).resolve(space)
+
+
+async def check_declarations(space: Space) -> None:
+    """Raise ConflictError if a limit in the client's code differs from the stored one. Creates nothing."""
+    for (kind, name), declaration in _in_code.get(space, WeakValueDictionary()).copy().items():
+        if declaration.cached(space) is None:
+            with suppress(NotFoundError):
+                await get_by_name(space, kind, name)
+                await declaration.resolve(space)
 
 
 async def declare_agent_attempts(space: Space, name: str) -> None:

@@ -9,6 +9,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate.config import DEFAULT_ATTEMPT_SECONDS
 
 LONG_TIMERS = {
+    "runstate.llm.stored_limits.REFRESH_SECONDS": 3600,
     "runstate.verbs.runs.POLL_INTERVAL_SECONDS": 3600,
     "runstate._transport.retrying.FIRST_ATTEMPT_SECONDS": DEFAULT_ATTEMPT_SECONDS,
     "runstate._transport.http.CONNECT_SECONDS": HANG_SECONDS,

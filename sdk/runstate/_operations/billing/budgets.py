@@ -1,7 +1,7 @@
 """Reserve money from a budget, then charge or release it. For the private loop only.
 
-A reservation that is not settled expires after an hour, or with its job's lease, so that a dead process holds no money.
-Work that takes longer is still charged. A cost that has no reservation left is charged directly.
+A reservation that is not settled expires after an hour, or with its job's lease, and is then charged or released.
+Work that takes longer replaces that with its cost. A cost that has no reservation left is charged directly.
 
 The cluster deletes a recent reservation 15 minutes after its settlement (`transient`). A retry that finds it gone takes
 it as settled, because an unsettled one is kept for a day.
@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -55,11 +56,12 @@ def may_be_deleted(first_sent_at: float) -> bool:
     return clock.now() - first_sent_at > RETRIES_KEPT_SECONDS
 
 
-async def expiry_fields(space: Space) -> dict[str, str]:
-    """Return the request fields that end a call's reservation if this process dies."""
+async def expiry_fields(space: Space, *, charge: bool = True) -> dict[str, str]:
+    """Return the request fields that charge or release a call's reservation if this process dies."""
     job = job_in(space)
     message_id = None if job is None else job.delivery.lease.message_id
-    return drop_none(settleBy=await space.timestamp_after(SETTLE_SECONDS), messageId=message_id)
+    settle_by = await space.timestamp_after(SETTLE_SECONDS)
+    return drop_none(settleBy=settle_by, messageId=message_id, onExpiry="CHARGE" if charge else None)
 
 
 async def reserve(
@@ -90,6 +92,10 @@ async def _void(space: Space, budget: Budget, reservation_id: str, **fields: boo
         await send_end(space, "voidReservation", f"/budgets/{budget['id']}/void", body, budgetId=budget["id"])
     except (ConflictError, NotFoundError) as error:
         logger.debug("the reservation has already ended: %s", error)
+        if error.details.get("state") == "SETTLED":  # perhaps by its expiry, whose charge a final settlement replaces
+            body |= {"workKey": f"settle:{reservation_id}", "final": True, "amount": "0"}
+            with suppress(ConflictError, NotFoundError):
+                await space.request("POST", f"/budgets/{budget['id']}/settle", body)
         return isinstance(error, ConflictError)
     return True
 

@@ -256,6 +256,7 @@ class Source:
         outage_grace: The queue's grace period in seconds, or None for the client's.
         build: The worker's build, which gets no job that it has declined, or None.
         leftovers: Receive only declined jobs.
+        on_expiry: "CHARGE" if the money of an admission is charged when its worker dies.
     """
 
     space: Space
@@ -269,6 +270,7 @@ class Source:
     outage_grace: float | None = None
     build: str | None = None
     leftovers: bool = False
+    on_expiry: str | None = None
 
 
 async def receive(source: Source) -> LeasedMessage | None:
@@ -302,7 +304,7 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
         "waitMs": wait_ms,
         "includeDescendants": source.descendants,
         **drop_none(leaseSeconds=source.lease_seconds, historyFormat=source.history_format),
-        **drop_none(build=source.build, leftovers=source.leftovers or None),
+        **drop_none(build=source.build, leftovers=source.leftovers or None, onExpiry=source.on_expiry),
         **fields,
     }
     if source.admission:

@@ -110,6 +110,7 @@ class Limit(BlockVerb[LimitContext]):
         self.name = check_name(name, "limit")
         self.wait_name = f"the wait for limit {self.name!r}"
         self.declaration = Declaration("allowances", self.name, settings)
+        self.declaration.check_at_serve(run.space)
         self._cost = cost if callable(cost) else None
         self._hooks = _TakeHooks if cost is None else _HoldHooks
 

@@ -59,6 +59,7 @@ class Slots(BlockVerb[RunContext]):
         super().__init__(run)
         self.name = check_name(name, "slots")
         self.declaration = Declaration("permits", self.name, pool_settings(most))
+        self.declaration.check_at_serve(run.space)
         self._units = PerCall(1 if units is None else units, "units", check_count)
         self._key = PerCall(key, "key", parse_key)
         self._timeout_ms = timeout_ms(timeout)

@@ -20,7 +20,7 @@ from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
 from runstate.units import Duration
-from runstate.verbs.declarations import declare_agent_attempts
+from runstate.verbs.declarations import check_declarations, declare_agent_attempts
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.attempt import Attempt
 from runstate.verbs.queues.failures import HOOKS_RUN
@@ -102,14 +102,18 @@ class _QueueConsumer(Consumer):
         self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
         self._entered, self._check_replay = entered, check_replay
         self._warned: set[str] = set()
+        self._has_checked_limits = False
 
     async def locate(self) -> Source:
+        if not self._has_checked_limits:  # a conflict would otherwise fail every job
+            await check_declarations(self._queue.run.space)
+            self._has_checked_limits = True
         address = self._address = await self._queue.address(self._run)
         self._queue_ids[self] = address.mailbox_id
         space = self._run.space.pin()
         seconds = self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
-        source = replace(source, outage_grace=self._outage_grace(space))
+        source = replace(source, outage_grace=self._outage_grace(space), on_expiry="CHARGE")
         if space.session.config.leftovers:
             source = replace(source, leftovers=True)
         if self._queue.settings.durable is None:
