@@ -51,7 +51,8 @@ import { register } from './verbs/queues/redefinitions.js';
 import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs/queues/replay-check.js';
 import { serve, type ServeOptions } from './verbs/queues/worker.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
-import { Run, usedRun } from './verbs/runs.js';
+import { useBlock } from './verbs/owners.js';
+import { Run } from './verbs/runs.js';
 import { part } from './verbs/streams/own-parts.js';
 import { setup, type SetupOptions } from './verbs/setup.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
@@ -466,7 +467,8 @@ export class Runstate implements AsyncDisposable {
    * Calls `fn` with the run of a client as the current run, and returns its result. Calls of `use` can nest.
    *
    * In `fn` and all that it starts, the verbs and meters of the default export and of `new Runstate()` work in that run.
-   * So do the handlers of the jobs that they send. A verb of another space or cluster throws `ConfigError`.
+   * So do the handlers of the jobs that they send. A verb of another space or cluster throws `ConfigError`. Once an async
+   * `fn` has ended, a split budget refuses the work that it has left running, unless `fn` has returned a stream.
    *
    * @example
    * const answer = await runstate.use(request, () => research('tides'));
@@ -476,7 +478,7 @@ export class Runstate implements AsyncDisposable {
       throw new ConfigError(`use: expected a client, such as child(name) or run({ id }) returns, not ${show(run)}`);
     }
     checkFunction(fn, 'use');
-    return usedRun.run(run.#run, asUseBlock, fn);
+    return useBlock(run.#run, () => asUseBlock(fn));
   }
 
   /**

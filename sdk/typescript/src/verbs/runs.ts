@@ -154,10 +154,12 @@ export class Run {
     const space = this.space.pin();
     const joined = this.#joined;
     if (joined.ended.signal.aborted || isChecking()) return;
-    joined.endRequested = true;
+    const job = callingJob(space);
     try {
       const { id: scopeId } = await this.info();
-      const deferred = how === 'complete' && callingJob(space)?.defersFinish(scopeId);
+      await job?.refuseToEndOthers(scopeId, how === 'cancel' ? 'stop' : 'finish');
+      joined.endRequested = true;
+      const deferred = how === 'complete' && job?.defersFinish(scopeId);
       if (deferred || (how === 'complete' && scopeId === usedRun.getStore()?.knownId)) {
         for (let each = contexts.getStore(); each; each = each.outer) each.call.finishedRun ||= !each.call.cancelled;
       }

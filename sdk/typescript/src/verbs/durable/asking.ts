@@ -16,7 +16,7 @@ import { type Question, questionOf, withJob } from '../jobs.js';
 import { listQuestions, type QuestionsOptions, readQuestion } from '../questions.js';
 import type { Run } from '../runs.js';
 import { fakeRoutine } from './fake-job.js';
-import { refuseWait } from './lost-jobs.js';
+import { refuseWait } from '../owners.js';
 
 export interface AskOptions {
   /** The maximum wait, up to 365 days. By default, there is no limit. */

@@ -62,6 +62,7 @@ export class Attempt {
     this.#received = job.delivery;
     this.#call = call;
     job.failsAtCap = queue.failAtCap === true;
+    job.workerRunId = address.scopeId;
     job.ownRuns = [address.scopeId, job.delivery.message.scopeId, run.knownId];
     const isRunning = (): boolean => this.#durable?.region?.hasRunningCode ?? this.#isInHandler;
     this.#hookHold = job.delivery.message.hasHook ? new HookHold(job.delivery, isRunning) : undefined;

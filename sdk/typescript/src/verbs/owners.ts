@@ -1,0 +1,138 @@
+/**
+ * Keeps work with its owner: the job or the `use` block that has submitted it.
+ *
+ * A call finds its run and its job in its async context. A loop or a queue that several owners share has the context of
+ * the one that happened to start it. Calls are refused where the SDK knows that their context may be another owner's.
+ * Where it can only suspect that they have lost theirs, it warns.
+ */
+
+import { ConfigError, NonRetryableError } from '../errors.js';
+import type { Budget } from '../operations/billing/budgets.js';
+import { type Execution, routines, runningAttempts } from '../operations/durable/state/routines.js';
+import { currentJob } from '../operations/job-context.js';
+import { callStorage } from '../runtime/call-state.js';
+import { followsUse, hasJobOrRun } from './current-run.js';
+import { alreadyDeclared } from './declarations.js';
+import type { Named } from './holds.js';
+import { type Run, usedRun } from './runs.js';
+
+const REMEDY =
+  "If a queue or a framework's runtime does this work for a job, create that inside the handler, or pass it the work " +
+  'with `runstate.callThrough`.';
+
+const LATE_CALL =
+  'it belongs to a job or a `use` block that has ended, so it may work for another customer. If jobs or requests share ' +
+  'a queue, pass it the work with `runstate.callThrough`. Otherwise await the call, or give the work a `use` of its own.';
+
+const blocks = callStorage<{ hasEnded: boolean }>();
+
+/** Runs a `use` block. It ends with its promise, unless that gives a stream. A synchronous one only starts work. */
+export function useBlock<T>(run: Run, fn: () => T): T {
+  const block = { hasEnded: false };
+  const result = usedRun.run(run, () => blocks.run(block, fn));
+  if (!(result instanceof Promise && result.constructor === Promise)) return result; // a subclass has further methods
+  const fulfil = (value: unknown): unknown => {
+    block.hasEnded = !isStream(value);
+    return value;
+  };
+  const reject = (error: unknown): never => {
+    block.hasEnded = true;
+    throw error;
+  };
+  return result.then(fulfil, reject) as T;
+}
+
+/** The results of the AI SDK and of Mastra have a `textStream`. */
+function isStream(value: unknown): boolean {
+  if (typeof value !== 'object' || value === null) return false;
+  return value instanceof Response || Symbol.asyncIterator in value || 'textStream' in value;
+}
+
+/** Returns whether the caller has its run from an owner that has ended. `home` is the run of the call's client. */
+function isLate(home: Run): boolean {
+  const hasJobEnded = currentJob()?.isSettled;
+  return followsUse(home) && hasJobEnded !== false && (blocks.getStore()?.hasEnded ?? hasJobEnded === true);
+}
+
+/** Refuses a `once` call that has outlived its job, because it could return the result of another customer. */
+export function checkOnce(home: Run, what: string): void {
+  if (currentJob() !== undefined && isLate(home)) throw refusal(what, LATE_CALL);
+}
+
+/** Refuses a call if a split budget could charge the wrong customer or request. */
+export function checkBudgets(home: Run, what: string, budgets: readonly (Budget | Named<'budgets'>)[]): void {
+  if (!isLate(home)) return;
+  const known = budgets.map((each) =>
+    'settings' in each ? (alreadyDeclared(home.space, 'budgets', each.name, each.settings) ?? each.settings) : each,
+  );
+  if (known.some(({ perRun, byTag }) => perRun || byTag)) throw refusal(what, LATE_CALL);
+}
+
+/**
+ * Refuses a model request that offers Mastra's background tasks, which add a parameter to each of their tools.
+ *
+ * Such a task waits for a slot, and then starts in the context of the task that has freed it.
+ */
+export function checkRequest(what: string, content: string): void {
+  const routine = routines.getStore();
+  if (routine === undefined && usedRun.getStore() === undefined) return;
+  if (!(content.includes('"_background":{') && content.includes('"disposition":{'))) return;
+  const error = refusal(
+    what,
+    "Mastra's background tasks can run one customer's tool as part of another's job or request. Turn " +
+      '`backgroundTasks` off, and send background work to a sub-agent.',
+  );
+  routine?.execution.end.stop(error);
+  throw error;
+}
+
+function refusal(what: string, cause: string): NonRetryableError {
+  return new NonRetryableError(`${what} was refused, because ${cause}`);
+}
+
+/** Warns of a call that has neither a job nor a run from `use`, while this process runs a durable job. */
+export function warnIfUnrecorded(what: string): void {
+  const [attempt] = runningAttempts;
+  warnIfStray(`${what} is not recorded`, attempt);
+}
+
+/** Warns of a part that has neither a job nor a run from `use`, while this process runs a job that streams. */
+export function warnIfUnstreamed(name: string): void {
+  const attempt = [...runningAttempts].find(({ job }) => job.streams);
+  warnIfStray(`part '${name}' is not streamed`, attempt);
+}
+
+function warnIfStray(problem: string, attempt: Execution | undefined): void {
+  if (attempt === undefined || hasJobOrRun()) return;
+  attempt.job.space.session.warnOnce(
+    `${problem}, because its caller belongs to no job. ${REMEDY} If it is meant for no job, as in a web route, make ` +
+      'the call under `runstate.use`.',
+  );
+}
+
+/** Warns of a model call after its job has succeeded. A shared queue may have given it the context of that job. */
+export function warnIfLate({ end, job }: Execution): void {
+  if (!end.hasSucceeded) return;
+  job.space.session.warnOnce(
+    `a model call was refused, because it belongs to job ${job.taskId}, whose handler has ended. If it has waited in a ` +
+      "queue that jobs share, one job's call can go to another's stream, history and bill. Pass work to that queue with " +
+      '`runstate.callThrough`. Otherwise await the call in the handler.',
+    `late call ${job.delivery.mailboxId}`,
+  );
+}
+
+/** Returns the error for a wait without a history. Fails the durable job that the caller works for, if that is known. */
+export function refuseWait(verb: string, message: string): ConfigError {
+  const job = currentJob();
+  const attempts = [...runningAttempts];
+  const owner = attempts.find((attempt) => attempt.job === job);
+  const cause = `${verb} was called in a \`once\` function, which cannot wait. Make that function a step.`;
+  if (owner !== undefined) {
+    owner.end.stop(new NonRetryableError(cause));
+  } else if (job === undefined) {
+    attempts[0]?.job.space.session.warn(
+      `${verb} was refused, because its caller belongs to no job. A job may now continue without its answer. ${REMEDY}`,
+    );
+  }
+  return new ConfigError(message);
+}
