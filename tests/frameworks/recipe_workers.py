@@ -47,12 +47,11 @@ def shell_turn(command):
 
 
 def recipe_of(title):
-    """Return a recipe's code. In Python, it also names its handler `handle`, and its agent's options `options`."""
+    """Return a recipe's code. In Python, it also names its handler `handle`."""
     recipe = FILES[title].read_text("utf-8") if title in FILES else GUIDE[title][0].text
     if title in NODE_PACKAGES:
         return recipe.partition("const solve =")[0].removesuffix("export ")
-    options = {"thread_pools": True} if "run_agent, thread_pools=True" in recipe else {}
-    return f"{recipe}\nhandle = run_agent\noptions = {options}\n"
+    return f"{recipe}\nhandle = run_agent\n"
 
 
 def write_worker(title, program, folder):

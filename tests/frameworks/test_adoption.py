@@ -23,7 +23,7 @@ from tests.quiet import assert_quiet
 from tests.sdk.streams.chat import page_of
 
 PYTHON_WORKER = """
-clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m", **options)
+clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m")
 plain = runstate.queue("plain", handle, fail_at_cap=True, attempts=1, lease="10m")
 leads = runstate.agent("leads", lambda tickets: clerks.gather(tickets), pause_after=0, lease="10m")
 runstate.serve(queues=[clerks, plain, leads], check_replay=True)

@@ -19,7 +19,7 @@ from tests.sdk.streams.chat import page_of
 ALL = len(PAYING)
 
 PYTHON_WORKER = """
-options |= {"stream": True, "keep_history": "1h", "pause_after": 0, "attempts": 1, "lease": "10m"}
+options = {"stream": True, "keep_history": "1h", "pause_after": 0, "attempts": 1, "lease": "10m"}
 runstate.serve(queues=[runstate.agent("clerks", handle, **options)], check_replay=True)
 """
 NODE_WORKER = """
@@ -31,8 +31,6 @@ async def handle(task):
     await work(task, ".")
     await runstate.aask(task)
     return await work(f"Approved: {task}", ".")
-
-options = {}
 """
 # mini-swe-agent's recipe has no tool that asks, so its shell does.
 ASKING_SHELL = {

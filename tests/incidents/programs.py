@@ -141,7 +141,6 @@ class Sync:
         def request(question):
             facts = look_up(app.ask("draft", prompt(app, question)))
             with ThreadPoolExecutor() as threads:
-                # Its queue has `thread_pools`.
                 answers = [threads.submit(consult, approver, started_at()) for approver in APPROVERS]
             for answer in answers:
                 answer.result()

@@ -134,8 +134,6 @@ class Scene(ExitStack):
         self.edited, self._approved = set(), set()
         self._request_options = REQUEST_OPTIONS.get(row.program, {}) | request_options
         self.durable_queues = DURABLE_QUEUES.get(row.program, [])
-        if (row.program, row.kind) == ("waiting", "sync"):
-            self._request_options = self._request_options | {"thread_pools": True}
         self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else PROGRESS_POLL_SECONDS
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()

@@ -1,9 +1,6 @@
 // An agent of Mastra as a durable job. A worker imports this module, and calls `runstate.serve()`.
 //
 //     npm install @mastra/core zod
-//
-// Leave Mastra's `backgroundTasks` off, because a tool that waits for a free slot runs as part of another job. The
-// worker cannot report that. Use sub-agents for background work.
 
 import { Agent } from '@mastra/core/agent';
 import { createTool } from '@mastra/core/tools';

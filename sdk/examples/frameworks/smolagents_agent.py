@@ -2,11 +2,9 @@
 
     pip install "smolagents[openai]"
 
-`CodeAgent` runs the model's code in its own thread pool, to enforce a time limit of 30 seconds. Without
-`thread_pools=True`, the tools run outside the job, so their steps are not recorded, and an `ask` fails the job.
-
-If the code exceeds the time limit, the model gets an error. A replay skips the slow step and gets no such error, so it
-diverges. For slow tools, raise the limit, as in `CodeAgent(..., executor_kwargs={"timeout_seconds": 600})`.
+If the model's code exceeds `CodeAgent`'s time limit of 30 seconds, the model gets an error. A replay skips the slow
+step and gets no such error, so it diverges. For slow tools, raise the limit, as in
+`CodeAgent(..., executor_kwargs={"timeout_seconds": 600})`.
 """
 
 from smolagents import CodeAgent, OpenAIModel, tool
@@ -42,4 +40,4 @@ def run_agent(question: str) -> str:
     return str(CodeAgent([refund_order], model).run(question))
 
 
-solve = runstate.agent("tickets", run_agent, thread_pools=True)
+solve = runstate.agent("tickets", run_agent)

@@ -1,4 +1,4 @@
-"""Work in a queue, a pool or a task that jobs share: `call_through` keeps it in its job, or the worker reports it."""
+"""Work in a queue, a pool or a task that jobs share: `call_through` keeps it in its job, or the worker refuses it."""
 
 import asyncio
 import threading
@@ -72,6 +72,63 @@ def test_each_job_gets_its_own_model_call_and_question_from_a_shared_task(scene,
             assert question.data.startswith(customer)
             assert "".join(piece.text for piece in job.stream() if piece.kind == "model") == question.data
     assert (scene.paid, caplog.text) == ([3, 0], "")
+
+
+@pytest.mark.parametrize("call", ["model", "step", "ask", "receive", "part"])
+def test_a_task_that_takes_the_future_of_another_running_job_is_refused(scene, call):
+    requests = asyncio.Queue()
+    tasks = []
+    first_may_end = threading.Event()
+
+    async def write(text):
+        with runstate.part("status") as write:
+            write(text)
+
+    calls = {"model": scene.ask, "step": scene.act, "ask": runstate.aask, "receive": runstate.areceive, "part": write}
+
+    async def one_at_a_time():
+        while True:
+            work, reply = await requests.get()
+            try:
+                reply.set_result(await work())
+            except Exception:
+                reply.set_result("an error for the model")
+
+    async def answer(customer):
+        tasks[:] = tasks or [asyncio.create_task(one_at_a_time())]
+        work = partial(scene.act if customer == "ann" else calls[call], customer)
+        requests.put_nowait((work, reply := asyncio.Future()))
+        await reply
+        await until(lambda: customer != "ann" or first_may_end.is_set())
+
+    queue = define(scene.client, scene.name, answer, stream=True, concurrency=2)
+    with serving(scene.client):
+        first = queue.send("ann")
+        wait_for(lambda: scene.effects)
+        with pytest.raises(runstate.TaskFailedError, match="call_through"):
+            (second := queue.send("bob")).result(HANG_SECONDS)
+        first_may_end.set()
+        first.result(HANG_SECONDS)
+    assert (len(first.steps()), second.status().attempts) == (1, 1)
+    assert (scene.effects, scene.paid, [piece.text for piece in first.stream() if piece.text]) == (["ann"], [0, 0], [])
+
+
+def test_jobs_borrow_from_the_same_pools(scene, caplog):
+    pools = [asyncio.Queue(), asyncio.Queue(), asyncio.Queue()]
+    for pool, lent in zip(pools, [object(), str.upper, {"key": "secret"}], strict=True):
+        pool.put_nowait(lent)
+
+    async def answer(customer):
+        for pool in pools:
+            pool.put_nowait(await pool.get())
+        return await scene.act(await scene.ask(customer))
+
+    queue = define(scene.client, scene.name, answer)
+    with serving(scene.client):
+        for number, customer in enumerate(CUSTOMERS, 1):
+            with runstate.use(scene.client.child(key=customer)):
+                assert queue.send(customer).result(HANG_SECONDS) == f"did {customer}-{number}"
+    assert caplog.text == ""
 
 
 def test_a_job_that_pauses_in_a_shared_pool_frees_its_thread(scene, caplog):
@@ -235,8 +292,8 @@ def test_a_job_fails_for_good_if_its_own_work_cannot_wait(scene, verb, place):
             tools[place]()
         step(scene.effects.append, name="reply")("refunded")
 
-    scene.job = define(scene.client, scene.name, solve).send("order-17")
-    remedy = "Make that function a step" if place == "once" else "pass thread_pools=True"
+    scene.job = define(scene.client, scene.name, solve, thread_pools=False).send("order-17")
+    remedy = "Make that function a step" if place == "once" else "Call it in the handler"
     failure = scene.finish()
     assert (f"{verb} was called in a" in failure, remedy in failure, scene.effects) == (True, True, ["attempt"])
 

@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from decimal import Decimal
 
 import pytest
@@ -315,9 +315,8 @@ def test_rejects_a_durable_handler_under_once(client, name):
 
 def test_a_step_warns_in_a_thread_without_the_handlers_context(client, name, caplog):
     with ThreadPoolExecutor() as pool:
-        finish(client, start(client, name, lambda _: pool.submit(step(str), 1).result()))
+        finish(client, start(client, name, lambda _: pool.submit(Context().run, step(str), 1).result()))
     assert "step 'str' is not recorded" in caplog.text
-    assert "thread_pools=True" in caplog.text
 
 
 def test_a_full_space_refuses_a_start_but_takes_the_results_after_it(client, name, monkeypatch):

@@ -1,4 +1,4 @@
-"""With `thread_pools`, the work that a durable job submits to any pool belongs to that job."""
+"""The work that a durable job submits to any pool belongs to that job. That of a plain thread is refused."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -7,8 +7,11 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
-from runstate import ConfigError, step
+from runstate import ConfigError, step, use
+from runstate._operations.durable.engine import gate
+from tests.sdk.durable.old_histories import OldHistory
 from tests.sdk.durable.scene import define
+from tests.sdk.support.workers import serving
 
 
 def run_tool(tool, **arguments):
@@ -37,17 +40,60 @@ def test_a_tool_in_a_frameworks_pool_waits_and_is_not_repeated_after_a_failure(s
             raise ConnectionError("the ticket system is down")
         return replies
 
-    scene.job = define(scene.client, scene.name, solve, thread_pools=True).send("order-17")
+    scene.job = define(scene.client, scene.name, solve).send("order-17")
     scene.pause()
     scene.job.send("approval", 12)
     assert scene.finish() == ["sent", "refunded"]
     assert scene.effects == ["email", "refund 12"]
 
 
-def test_the_option_of_one_queue_leaves_the_jobs_of_another_alone(scene):
-    scene.client.queue(f"{scene.name} other", durable=True, thread_pools=True)
-    scene.job = define(scene.client, scene.name, lambda _: run_tool(runstate.context)).send("order-17")
-    assert scene.finish() is None
+def test_without_thread_pools_a_replay_repeats_the_work_in_its_run(scene):
+    note_run = step(lambda: scene.effects.append(scene.client.run_id()), name="note_run")
+
+    def solve(_):
+        run_tool(note_run)
+        runstate.receive("approval")
+
+    with use(request := scene.client.child(key="acme")):
+        scene.job = define(scene.client, scene.name, solve, thread_pools=False).send("order-17")
+    scene.pause()
+    scene.job.send("approval", True)
+    assert (scene.finish(), scene.effects) == (None, [request.run_id()] * 2)
+
+
+def test_a_job_of_an_older_format_finds_the_results_of_its_pools_and_threads(scene):
+    charge = scene.client.once(lambda: scene.effects.append("charge"), name=scene.name)
+    notify = step(lambda: scene.effects.append("notify"), name="notify")
+
+    def solve(_):
+        run_tool(charge)
+        run_tool(notify)
+        (thread := threading.Thread(target=lambda: [charge(), notify()])).start()
+        thread.join()
+        return step(lambda: "new", name="reply")()
+
+    charge()  # its pool has worked in the default run
+    with use(scene.client.child(key="acme")):
+        scene.job = define(scene.client, scene.name, solve).send("order-17")
+    history = OldHistory(scene, 5)
+    history.step("reply", "recorded")
+    history.store()
+    assert (scene.finish(), scene.effects) == ("recorded", ["charge", "notify", "notify"])
+
+
+@pytest.mark.parametrize("call", ["step", "ask"])
+def test_a_job_fails_for_good_if_its_plain_thread_needs_the_history(scene, call):
+    def tool():
+        with pytest.raises(runstate.NonRetryableError):
+            step(scene.effects.append, name="charge")("charge") if call == "step" else runstate.ask("Refund?")
+
+    def solve(_):
+        scene.effects.append("attempt")
+        (thread := threading.Thread(target=tool)).start()
+        thread.join()
+
+    scene.job = define(scene.client, scene.name, solve).send("order-17")
+    assert ("was refused, because its thread" in scene.finish(), scene.effects) == (True, ["attempt"])
 
 
 def test_a_shared_pool_keeps_no_job_in_its_thread(scene):
@@ -56,25 +102,95 @@ def test_a_shared_pool_keeps_no_job_in_its_thread(scene):
         def job_id(_):
             return pool.submit(runstate.context).result().job_id
 
-        scene.job = define(scene.client, scene.name, job_id, thread_pools=True).send("order-17")
+        scene.job = define(scene.client, scene.name, job_id).send("order-17")
         assert scene.finish() == scene.job.id
         assert pool.submit(runstate.context).result() is None
 
 
-def test_work_that_outlives_its_job_is_interrupted(scene):
-    ended = threading.Event()
-    audits = []
+@pytest.mark.parametrize("durable", [True, False])
+def test_background_work_finishes_after_its_job_and_its_request(scene, durable):
+    has_ended = threading.Event()
+    threads = []
+    index = step(scene.client.budget(scene.name, scene.effects.append, reserve="0.01", limit=5), name="index")
 
-    def audit():
-        ended.wait(HANG_SECONDS)
-        step(scene.effects.append, name="audit")("audit")
+    def later(what):
+        has_ended.wait(HANG_SECONDS)
+        index(what)
+
+    def solve(_):
+        pool.submit(later, "pool")
+        threads.append(threading.Thread(target=later, args=["thread"]))
+        threads[0].start()
 
     with ThreadPoolExecutor(1) as pool:
-        queue = define(scene.client, scene.name, lambda _: audits.append(pool.submit(audit)), thread_pools=True)
-        scene.job = queue.send("order-17")
+        with use(request := scene.client.child(key="acme")):
+            scene.job = scene.client.queue(scene.name, solve, durable=durable).send("order-17")
         assert scene.finish() is None
-        ended.set()
-    assert (type(audits[0].exception()).__name__, scene.effects) == ("Interrupted", [])
+        request.finish()
+        has_ended.set()
+    threads[0].join()
+    assert sorted(scene.effects) == ["pool", "thread"]
+
+
+def test_background_work_gets_no_once_result_of_another_customer(scene):
+    invoices = scene.client.once(lambda db: db, name=scene.name, ignore=["db"])
+    has_ended = threading.Event()
+    pages = []
+
+    def later(customer):
+        has_ended.wait(HANG_SECONDS)
+        return invoices(customer)
+
+    with ThreadPoolExecutor(1) as pool:
+        queue = define(scene.client, scene.name, lambda customer: pages.append(pool.submit(later, customer)))
+        with serving(scene.client):
+            for customer in ["acme", "globex"]:
+                with use(scene.client.child(key=customer)):
+                    queue(customer)
+        has_ended.set()
+    assert [page.result() for page in pages] == ["acme", "globex"]
+
+
+def test_a_background_step_runs_if_its_job_ends_just_before_the_gate(scene, monkeypatch):
+    is_at_gate = threading.Event()
+    has_ended = threading.Event()
+    confirm = gate._confirm
+    audits = []
+
+    async def confirm_late(call):
+        is_at_gate.set()
+        has_ended.wait(HANG_SECONDS)
+        await confirm(call)
+
+    def solve(_):
+        audits.append(pool.submit(step(str.upper, name="audit"), "audit"))
+        is_at_gate.wait(HANG_SECONDS)
+
+    monkeypatch.setattr(gate, "_confirm", confirm_late)
+    with ThreadPoolExecutor(1) as pool:
+        scene.job = define(scene.client, scene.name, solve).send("order-17")
+        assert scene.finish() is None
+        has_ended.set()
+    assert audits[0].result() == "AUDIT"
+
+
+def test_the_work_of_a_failed_job_is_interrupted(scene):
+    has_ended = threading.Event()
+    charges = []
+
+    def charge():
+        has_ended.wait(HANG_SECONDS)
+        step(scene.effects.append, name="charge")("charge")
+
+    def solve(_):
+        charges.append(pool.submit(charge))
+        raise runstate.NonRetryableError("a bug")
+
+    with ThreadPoolExecutor(1) as pool:
+        scene.job = define(scene.client, scene.name, solve).send("order-17")
+        assert "a bug" in scene.finish()
+        has_ended.set()
+    assert (type(charges[0].exception()).__name__, scene.effects) == ("Interrupted", [])
 
 
 def test_thread_pools_is_a_flag_of_a_durable_queue(client):
