@@ -14,7 +14,7 @@ runs with their keys, tags, once results, tasks and outcomes, messages, timers, 
 traceback, and a cancelled one its input if it kept it. A failed task of a finished, unnamed group is exported in the
 run in which it would be retried. The run of an unfinished, unnamed group becomes an ordinary child run, so the handlers
 of its `useRun` tasks work there, and not in its parent. A task keeps its `originId` and `retriedAt`, and a failed one
-its `cause`. A durable job keeps its history (`history_lines`).
+its `cause`. A job keeps its cost (`cost_lines`), and a durable one its history (`history_lines`).
 
 A budget that resets is `itemized`: the `spending` lines that follow it restore its current and previous periods, with
 their totals by model and tag. The importer charges the spending of any other budget as one sum.
@@ -52,6 +52,7 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.export.backup_loader import load_space
 from runstate_api.cli.export.budget_lines import budget_key_lines, has_periods, spending_lines
+from runstate_api.cli.export.cost_lines import with_costs
 from runstate_api.cli.export.export_file import FORMAT, Line
 from runstate_api.cli.export.group_lines import NamedGroups, refuse_unfinished_retries
 from runstate_api.cli.export.history_lines import with_histories
@@ -176,7 +177,7 @@ def _contents(view: View) -> Iterator[Line]:
                 yield line if type_ == "mailbox" else line | earlier
     refuse_unfinished_retries(view)
     refuse_unfinished_hooks(view)
-    yield from with_histories(view, _run_lines(view, settings))
+    yield from with_histories(view, with_costs(view, _run_lines(view, settings)))
 
 
 def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
