@@ -24,6 +24,7 @@ import type { CallHooks } from './calls/hooks.js';
 import { noteRefusal } from './context.js';
 import { alreadyDeclared, declare, withDeclared } from './declarations.js';
 import { holdDeclared, holdStage, type Named } from './holds.js';
+import { checkBudgets } from './owners.js';
 import type { Run } from './runs.js';
 import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
@@ -117,6 +118,7 @@ export function budget(
           const space = run.space.pin();
           const request = { scopeId, chargeOnExpiry, timeoutMs: waitMs, signal };
           const reserveIn = (found: Budget): Promise<Charge> => reserveForCall(space, found, scopeId, amount, signal);
+          checkBudgets(home, `budget '${name}'`, [await declare(space, 'budgets', name, settings, signal)]);
           try {
             if (usesHold) return bill(await holdMoney(space, { name, settings, reserve: amount }, request));
             return bill(await withDeclared(space, 'budgets', name, settings, signal, reserveIn));
@@ -128,6 +130,7 @@ export function budget(
         async stage({ space, scopeId, signal }) {
           const found = alreadyDeclared(space, 'budgets', name, settings);
           if (found === undefined) return undefined;
+          checkBudgets(home, `budget '${name}'`, [found]);
           if (usesHold) {
             const requirements = { budgets: [{ name, reserve: formatAmount(amount) }] };
             const request = {
