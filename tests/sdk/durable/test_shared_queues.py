@@ -60,7 +60,8 @@ def test_each_job_gets_its_own_model_call_and_question_from_a_shared_task(scene,
 
     async def answer(customer):
         draft = await acall_through(runtime.put, lambda: scene.ask(customer))
-        return await acall_through(runtime.put, lambda: runstate.aask(draft))
+        assert await acall_through(runtime.put, lambda: runstate.aask(draft)) == customer
+        return draft
 
     queue = define(scene.client, scene.name, answer, stream=True)
     jobs = [queue.send(customer) for customer in CUSTOMERS]
@@ -68,7 +69,7 @@ def test_each_job_gets_its_own_model_call_and_question_from_a_shared_task(scene,
         for customer, job in zip(CUSTOMERS, jobs, strict=True):
             [question] = wait_for(job.questions)
             question.answer(customer)
-            assert job.result(HANG_SECONDS) == customer
+            assert job.result(HANG_SECONDS) == question.data
             assert question.data.startswith(customer)
             assert "".join(piece.text for piece in job.stream() if piece.kind == "model") == question.data
     assert (scene.paid, caplog.text) == ([3, 0], "")
@@ -109,7 +110,7 @@ def test_a_task_that_takes_the_future_of_another_running_job_is_refused(scene, c
             (second := queue.send("bob")).result(HANG_SECONDS)
         first_may_end.set()
         first.result(HANG_SECONDS)
-    assert (len(first.steps()), second.status().attempts) == (1, 1)
+    assert (len(first.steps()), second.status().attempt) == (1, 1)
     assert (scene.effects, scene.paid, [piece.text for piece in first.stream() if piece.text]) == (["ann"], [0, 0], [])
 
 

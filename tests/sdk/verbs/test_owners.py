@@ -210,12 +210,12 @@ def test_a_reader_is_refused_while_another_owner_waits_for_it(client, name, form
         with use(request_of(client, "acme")):
             inbox.get()
             assert "call_through" in str(outcome_of(summary, "May"))
-            with use(request_of(client, "globex")):
+            with use(waiting):
                 assert summary("May") == 3
             reply.set() if kind is threading.Event else reply.set_result(None)
             return summary("June")
 
-    with use(request_of(client, "globex")):
+    with use(waiting := request_of(client, "globex")):
         inbox.put(items[form])
         assert in_thread(read) == 4
 
@@ -264,7 +264,7 @@ def test_a_shared_task_does_not_bill_the_customer_who_has_started_it(client, nam
         with serving(client):
             for customer in CUSTOMERS:
                 with use(request_of(client, customer)):
-                    jobs("a text")
+                    jobs.send("a text").result(HANG_SECONDS)
     assert (outcomes[0], "call_through" in str(outcomes[1])) == (None, True)
     assert [request_of(client, customer).spent(name) for customer in CUSTOMERS] == [1, 0]
 
@@ -366,8 +366,8 @@ def test_a_handler_cannot_end_the_jobs_of_other_customers(client, name, verb):
             job.result(HANG_SECONDS)
         with use(request := request_of(client, "globex")):
             outcome_of(jobs, 1)
-        eventually(lambda: client.scope(request.run_id()).status()["effective"] != "ACTIVE")
-    assert (job.status().attempts, waiting.status().state) == (1, "pending")
+        eventually(lambda: client.scope(request.run_id()).status()["effective"] != "ACTIVE", what="the request to end")
+    assert (job.status().attempt, waiting.status().state) == (1, "pending")
 
 
 @pytest.mark.parametrize("ending", ["idle", "request", "request and error"])

@@ -103,9 +103,9 @@ def _admit(call: DurableCall) -> None:
     routine = call.routine
     refuse_if_ended(call)
     assert call.made is not None
-    # Such a call has found its routine just before the handler returned.
-    is_background = call.execution.is_outlived and call.made.kind in ("step", "model")
-    if routine.is_closed and not is_background:
+    if call.execution.is_outlived and call.made.kind in ("step", "model"):
+        return  # background work, which has found its routine just before the handler returned
+    if routine.is_closed:
         _warn_if_left_behind(call)
         raise call.interrupt()
     _check_attempt(call)
