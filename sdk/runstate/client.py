@@ -154,7 +154,8 @@ class Runstate(
     ) -> Runstate:
         """Return a client for a child of the current run. It stays in that child under `use`.
 
-        The child is created on first use, and ends when its parent ends.
+        The child is created on first use, and ends when its parent ends. If a job creates it, it shares that job's
+        total in a budget with `per="run"`, unless this client comes from `run(name)`.
 
         Args:
             name: A label for display. Other processes cannot join the child by this name.

@@ -187,6 +187,13 @@ class Run:
         self.follows_use = follows_use
         self._id = id
         self._key_and_tags = key_and_tags or {}
+        # A job can start a request with a cap of its own only through `run(name)`, which ignores the job's run.
+        if parent is None:
+            self._is_from_name: bool = name is not None and existing is None
+        else:
+            self._is_from_name = parent._is_from_name and not parent.is_used
+            if "key" in self._key_and_tags and not self._is_from_name and job_in(space) is not None:
+                self._key_and_tags = {**self._key_and_tags, "sharesCap": True}
         self.transient_id = None if parent is None else _transient_id(parent, self._key_and_tags.get("key"))
         self._existing = existing
         self._cache: dict[Hashable, _CachedRun] = {}

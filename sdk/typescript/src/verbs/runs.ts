@@ -51,6 +51,8 @@ export class Run {
   readonly #transientId: string | undefined;
   readonly #origin: Origin;
   readonly #parent: Run | undefined;
+  /** A job can start a request with a cap of its own only through `run(name)`, which ignores the job's run. */
+  readonly #isFromName: boolean;
   readonly #bySettings = new Map<string, Joined>();
   /** The object that has the state. It is another one only for the result of `through`. */
   #owner: Run = this;
@@ -62,7 +64,13 @@ export class Run {
     origin: Origin = { kind: 'name' },
     parent?: Run,
   ) {
-    this.#origin = origin;
+    const used = usedRun.getStore();
+    this.#isFromName =
+      parent === undefined
+        ? origin.kind === 'name' && origin.name !== undefined
+        : parent.#owner.#isFromName && (used === undefined || used.#owner !== parent.#owner);
+    const isKeyed = origin.kind === 'child' && origin.key !== undefined;
+    this.#origin = isKeyed && !this.#isFromName && callingJob(space) ? { ...origin, sharesCap: true } : origin;
     this.#parent = parent;
     this.#transientId = transientIdOf(origin, parent);
   }
