@@ -324,9 +324,9 @@ def _yields_in_block(frame: FrameType) -> bool:
 
 def check_run(run: Run, what: str) -> Run:
     """Return the current run of a call. Raises NonRetryableError if that is the run of another owner."""
-    if run.is_used:
+    if _TAKEN.get() and not _is_named(run):
         _refuse_other_run(what)
-    elif run.follows_use and run.space.session.has_requests and _is_stray():
+    if run.follows_use and run.space.session.has_requests and used_run() is None and _is_stray():
         report_once(
             f"{what} works in the default run, because a thread does not inherit `use`. Requests can then get each "
             f"other's results and escape their budgets. {_THREAD_REMEDY} If the default run is intended, make the "
@@ -350,8 +350,13 @@ def check_budgets(run: Run, what: str, budgets: Iterable[Mapping[str, Any]]) -> 
         _refuse_lost_run(run, what)
 
 
+def _is_named(run: Run) -> bool:
+    """Return whether a call has this run from a client of `run` or `child`, and not from its context."""
+    return not (run.follows_use or run.is_used)
+
+
 def _refuse_lost_run(run: Run, what: str) -> None:
-    if not (run.follows_use or run.is_used):  # the call names its run
+    if _is_named(run):
         return
     _refuse_other_run(what)
     if (starter := _open_starter()) is not None and not starter.has_run(None):
