@@ -7,7 +7,7 @@ import functools
 import os
 from collections import defaultdict
 from collections.abc import Callable, Hashable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
 from runstate import _native
@@ -28,6 +28,7 @@ from runstate.llm.bypass import BypassCheck
 from runstate.llm.estimates import Estimator
 from runstate.llm.limits import Limit, Limits
 from runstate.llm.prices import Price, Prices
+from runstate.llm.reservations import WaitCheck, explain_refusal, explain_unlimited
 from runstate.llm.settlements import Fields, Terms, units
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
 from runstate.verbs.declarations import declare
@@ -52,6 +53,7 @@ class Account:
     bypass: BypassCheck | None
     estimators: defaultdict[str, Estimator] = field(default_factory=lambda: defaultdict(Estimator))
     warned: set[Hashable] = field(default_factory=set)
+    waits: WaitCheck = field(default_factory=WaitCheck)
 
     def warn_once(self, key: Hashable, message: str) -> None:
         """Log a warning, unless this meter has logged one with the same key."""
@@ -87,6 +89,7 @@ class Ticket:
         idle_since: When the response was last read, by `clock.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
         pause_until: When a limit resets that a successful response reported as used up, by `clock.monotonic`.
+        admitted_at: When the limits let the call start, by `clock.monotonic`, or None until then.
     """
 
     _hold: Hold
@@ -104,6 +107,7 @@ class Ticket:
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
+        self.admitted_at: float | None = None
         self.timeout_ms = account.timeout_ms
         self._ended = self._abandoned = self._is_whole = False
         self._on_charged: Callable[[], object] | None = None  # set if a correction may follow
@@ -121,7 +125,7 @@ class Ticket:
         """Return the worst-case price or, unless `strict`, that of a typical call if it is less."""
         if self._prices is None:
             return Price(0)
-        prices = [self._prices.worst(self.demand, *estimator.worst(self.demand))]
+        prices = [self._prices.bound(self.demand, estimator.worst_input(self.demand))]
         if not strict:
             typical = estimator.typical(self.demand)
             tokens = self._given_tokens or (typical.input_tokens, typical.output_tokens)
@@ -229,13 +233,17 @@ class Ticket:
         tentative = True
         while True:
             try:
-                self._hold = await self._acquire_hold(resources, tentative=tentative)
+                with self._explaining_wait():
+                    self._hold = await self._acquire_hold(resources, tentative=tentative)
                 break
             except BudgetExceededError as error:
                 # Refused calls teach nothing, so one long output could otherwise lock every key out for good.
                 # Only this second request counts as the key's refusal.
                 if "key" not in error.details or not tentative:
-                    refusal = self._with_remedy(error)
+                    likely = self._price(self._estimator, strict=False).amount
+                    refusal = await explain_refusal(
+                        space, error, reserved=self._reserve.amount, likely=likely, unlimited=self._explain_unlimited()
+                    )
                     note_refusal(refusal, is_cap=True)
                     raise refusal from None
                 first = self._price(Estimator(), strict=self.account.strict)
@@ -253,24 +261,25 @@ class Ticket:
         except BaseException:
             self._hold.abandon()
             raise
+        self.admitted_at = clock.monotonic()
         if self.account.bypass is not None:
             self.account.bypass.note_call(space, self.demand.model, self._of("budgets"))
         self._settle_if_idle()
 
-    def _with_remedy(self, error: BudgetExceededError) -> BudgetExceededError:
-        """Name `reserve="estimate"`, if the budget that refused the call would have covered its expected price."""
-        likely = self._price(self._estimator, strict=False).amount
-        with suppress(ConfigError):  # an overdrawn budget has a negative amount
-            if likely < self._reserve.amount and likely <= money.parse(error.details.get("available", ""), "available"):
-                return BudgetExceededError(
-                    f"{error.message.removesuffix('.')}. The meter reserves a call's worst-case price. To reserve its "
-                    f'expected price of {money.text(likely)} instead, pass reserve="estimate".',
-                    code=error.code,
-                    status=error.status,
-                    request_id=error.request_id,
-                    details=error.details,
-                )
-        return error
+    def _explain_unlimited(self) -> str | None:
+        """Return the cause and the remedy, if the call reserves its model's largest output."""
+        if self._prices is None or self.demand.output_limit is not None or not self.account.strict:
+            return None
+        return explain_unlimited(self.demand.model, self._prices.output_bound(self.demand), self._reserve.amount)
+
+    def _explaining_wait(self) -> AbstractContextManager[None]:
+        if (cause := self._explain_unlimited()) is None:
+            return nullcontext()
+
+        def warn(budget: str) -> None:
+            self.account.warn_once("waits", f"calls wait because others have reserved budget {budget!r}. {cause}")
+
+        return self.account.waits.watching(self._run.space, [limit.name for limit in self._of("budgets")], warn)
 
     async def _declare(self) -> list[Resource]:
         self._limits = self.account.limits.of(self.demand.model)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import replace
 
+from runstate.llm.model_limits import largest_image
+from runstate.llm.stored_context import remember_context
 from runstate.llm.usage import Demand, PartialUsage, Usage
 
 HISTORY_CALLS = 16
 FIRST_OUTPUT_TOKENS = 4096
 FIRST_HIDDEN_TOKENS = 2048
 FIRST_TYPICAL_TOKENS = 512
-UNLIMITED_OUTPUT_TOKENS = 4096  # the least that money is reserved for, if the request sets no limit
 
 
 class Estimator:
@@ -55,11 +56,10 @@ class Estimator:
         known = reported if reported.input_tokens else typical
         return replace(known, output_tokens=max(output, reported.output_tokens))
 
-    def worst(self, demand: Demand) -> tuple[int, int]:
-        """Return the input and output tokens to reserve money for."""
-        limit = demand.output_limit
-        output = max(UNLIMITED_OUTPUT_TOKENS, max(self._outputs)) if limit is None else limit
-        return demand.input_bound + self._hidden(demand), demand.choices * output
+    def worst_input(self, demand: Demand) -> int:
+        """Return the input tokens to reserve money for. Each file counts at least as the largest image."""
+        files = demand.files * largest_image(demand.model) if demand.files else 0
+        return demand.input_bound + files + self._hidden(demand)
 
     def record(self, demand: Demand, usage: Usage) -> None:
         """Add a finished call to the history."""
@@ -67,6 +67,8 @@ class Estimator:
         self._outputs.append(output)
         self._typical_outputs.append(output)
         self._inputs[demand.marks_cache].append(usage)
+        if usage.reference:
+            remember_context(usage.reference, usage.input_tokens + usage.output_tokens)
         if demand.opaque:
             self._hidden_inputs.append(max(0, usage.input_tokens - demand.input_tokens))
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.llm import guesses
+from runstate.llm.model_limits import largest_output
 from runstate.llm.model_names import find_entry, undated
 from runstate.llm.requests import deployment_of
 from runstate.llm.usage import Demand, Usage
@@ -90,9 +91,17 @@ class Prices:
         if prices is not None and not isinstance(prices, Mapping):
             raise ConfigError(f"prices: must be a dict that maps each model to its prices, not {prices!r:.80}")
         self._rates: dict[str, dict[str, Rates]] = {"": {}}  # by `guesses.options_of`, and then by model
-        for entry, rates in (prices or {}).items():
+        self._outputs: dict[str, int] = {}  # by model
+        for entry, given in (prices or {}).items():
             model, *options = _OPTION.split(str(entry))
-            self._rates.setdefault(" ".join(sorted(options)), {})[model] = _parse(rates, f"prices[{entry!r}]")
+            what = f"prices[{entry!r}]"
+            rates = given
+            if isinstance(given, Mapping) and "max_output_tokens" in given:
+                rates = dict(given)
+                self._outputs[model] = check_count(rates.pop("max_output_tokens"), f"{what}['max_output_tokens']")
+                if not rates:  # the model keeps the list's prices
+                    continue
+            self._rates.setdefault(" ".join(sorted(options)), {})[model] = _parse(rates, what)
         self._provider, self._name = provider, name
         bundled = _bundled()
         if bundled is None and not prices:
@@ -102,10 +111,33 @@ class Prices:
             if provider not in known:
                 raise ConfigError(f"provider: genai-prices has no {provider!r}; use one of {', '.join(known)}")
 
-    def worst(self, demand: Demand, input_tokens: int, output_tokens: int) -> Price:
-        """Return the most that these tokens can cost. Raises ConfigError if the model has no price."""
+    def output_bound(self, demand: Demand) -> int:
+        """Return the most output tokens of all choices of a call."""
+        limit = demand.output_limit
+        if limit is None:
+            limit = find_entry(self._outputs, demand.model) or largest_output(demand.model)
+        return demand.choices * limit
+
+    def bound(self, demand: Demand, input_tokens: int) -> Price:
+        """Return the most that a call with this input can cost. Raises ConfigError if the model has no price."""
+        first = self.worst(demand, input_tokens, self.output_bound(demand), demand.searches)
+        amount = first.amount
+        for model in demand.fallbacks:  # a model that declines may be billed too
+            fallback = replace(demand, model=model)
+            with suppress(ConfigError):
+                amount += self.worst(fallback, input_tokens, self.output_bound(fallback), demand.searches).amount
+        return replace(first, amount=amount)
+
+    def worst(self, demand: Demand, input_tokens: int, output_tokens: int, searches: int = 0) -> Price:
+        """Return the most that these tokens and searches can cost. Raises ConfigError if the model has no price."""
         price = self._find(demand, None)
-        plain = Usage(input_tokens, output_tokens, variant=demand.variant)
+        plain = Usage(
+            input_tokens,
+            output_tokens,
+            web_searches=searches if "web_searches" in demand.tools else 0,
+            storage_searches=searches if "storage_searches" in demand.tools else 0,
+            variant=demand.variant,
+        )
         long = input_tokens if demand.long_cache else 0
         cases = [plain, replace(plain, cache_write_tokens=input_tokens, cache_write_1h_tokens=long)]
         if demand.cache_12h:
@@ -117,6 +149,10 @@ class Prices:
             ]
         if demand.api == "interactions":
             cases.append(replace(plain, output_video_tokens=output_tokens))
+        if demand.api == "chat" and demand.opaque:  # which a request for speech is
+            cases.append(replace(plain, output_audio_tokens=output_tokens))
+        if demand.files:  # audio is the most expensive input
+            cases += [replace(case, input_audio_tokens=input_tokens) for case in cases if not case.cache_write_tokens]
         if demand.variant:  # the provider can fall back to the standard tier
             cases += [replace(case, variant={}) for case in cases]
         return max(map(price, cases), key=lambda priced: priced.amount)

@@ -11,6 +11,7 @@ from urllib.parse import unquote
 from runstate.llm.formats import FORMATS, interactions
 from runstate.llm.formats.base import BYTES_PER_TOKEN, price_variant
 from runstate.llm.formats.fields import Json, at, object_at, parse, text_at
+from runstate.llm.stored_context import context_tokens
 from runstate.llm.usage import Api, Demand
 
 TEMPLATE_TOKENS = 256  # the most that a chat template adds, beyond what the JSON syntax of each message covers
@@ -125,13 +126,14 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
     text_bytes = max(0, len(content) - _characters(list(shape.media)))
     added = 0 if shape.output_limit == 0 else TEMPLATE_TOKENS + (TOOL_PROMPT_TOKENS if shape.instructed else 0)
     tiers = [{"service_tier": (headers or {}).get(name)} for name in _TIER_HEADERS]
+    stored = context_tokens(shape.continues) if shape.continues else 0
     return Demand(
         model=model or named or deployment_of(url) or "",
-        input_tokens=-(-text_bytes // BYTES_PER_TOKEN),
-        input_bound=text_bytes + added,
+        input_tokens=-(-text_bytes // BYTES_PER_TOKEN) + (stored or 0),
+        input_bound=text_bytes + added + (stored or 0),
         output_limit=shape.output_limit,
         choices=shape.choices,
-        opaque=shape.opaque or bool(shape.media),
+        opaque=shape.opaque or bool(shape.media) or stored is None,
         long_cache=b'"1h"' in content and _asks_for_long_cache(body),
         cache_12h=at(body, "prompt_cache_options", "ttl") == "12h",
         marks_cache=b'"cache_control"' in content or b'"cachePoint"' in content,
@@ -142,6 +144,9 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
         api=api,
         url=url,
         cloud=cloud,
+        files=len(shape.media),
+        searches=shape.searches,
+        fallbacks=tuple(shape.fallbacks),
     )
 
 

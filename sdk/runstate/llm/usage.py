@@ -32,6 +32,9 @@ class Demand:
         marks_cache: The request marks a part of its input for the prompt cache.
         server: The host and any port of its URL, or None for a call that is metered by hand.
         credential: What identifies the caller to that server. Only a salted hash of it leaves the process.
+        files: The number of images, documents and recordings in the input.
+        searches: The most searches that the request allows, or 1 if it sets no limit.
+        fallbacks: The further models that the provider may try.
     """
 
     model: str
@@ -52,6 +55,9 @@ class Demand:
     marks_cache: bool = False
     server: str | None = None
     credential: str = field(default="", repr=False)
+    files: int = 0
+    searches: int = 1
+    fallbacks: tuple[str, ...] = ()
 
     def counted_input(self, usage: Usage) -> int:
         """Return the input tokens that count against the provider's limits. Anthropic and Bedrock omit cache reads."""
@@ -71,6 +77,7 @@ class Usage:
         variant: The same.
         parts: Further passes of a model, which the counts do not include. One without a model has that of the call.
         unpriced: The quantities and tools in the response that the meter does not know how to price.
+        reference: What a later request names to continue the response, or "".
     """
 
     input_tokens: int = 0
@@ -94,6 +101,7 @@ class Usage:
     variant: Mapping[str, str] = field(default_factory=dict)
     parts: tuple[Usage, ...] = ()
     unpriced: tuple[str, ...] = ()
+    reference: str = field(default="", compare=False)
 
     def counts(self) -> dict[str, int]:
         """Return the counts that are not 0, by name."""
@@ -103,7 +111,7 @@ class Usage:
         """Return the counts of the call and its parts together."""
         parts = [part.counts() for part in (self, *self.parts)]
         totals = {name: sum(part.get(name, 0) for part in parts) for part in parts for name in part}
-        return Usage(**totals)  # type: ignore[arg-type]
+        return Usage(**totals, reference=self.reference)  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True)

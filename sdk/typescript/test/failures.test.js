@@ -12,12 +12,12 @@ const { errors, verdicts, ends } = JSON.parse(
 class Listed extends Error {}
 
 function build(name) {
-  const { class: kind, members, cause, details } = errors[name];
+  const { class: kind, members, cause, details, message = name } = errors[name];
   if (members) return new AggregateError(members.map(build));
   if (kind === 'RetryLater') return new sdk.RetryLater(1);
   const fields = { details, ...(cause && { cause: build(cause) }) };
   if (kind === 'OnceFailedError') return new sdk.OnceFailedError(name, 3, fields);
-  return new { ...sdk, Error, Listed }[kind](name, fields);
+  return new { ...sdk, Error, Listed }[kind](message, fields);
 }
 
 test('each error costs a job and a once key what the fixtures say', () => {

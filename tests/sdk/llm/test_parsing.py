@@ -7,6 +7,7 @@ import pytest
 from runstate.llm import readers, requests
 from runstate.llm.estimates import HISTORY_CALLS, Estimator
 from runstate.llm.formats import FORMATS, rate_limits
+from runstate.llm.prices import Prices
 from runstate.llm.usage import REJECTED, UNKNOWN, Demand, Usage
 from tests.sdk.support.fixtures import cases
 
@@ -120,12 +121,12 @@ def test_the_estimate_follows_recent_output_while_money_covers_the_limit():
         estimator.record(demand, Usage(100, 200 - output))
     assert estimator.expected(demand, refund=True) == (100, 200)
     assert estimator.expected(demand, refund=False) == (100, 128_000)
-    assert estimator.worst(demand) == (656, 128_000)
+    assert (estimator.worst_input(demand), Prices(None, None).output_bound(demand)) == (656, 128_000)
 
 
 def test_input_that_the_provider_adds_is_learned():
     estimator, demand = Estimator(), Demand("m", 100, 656, output_limit=None, opaque=True)
     estimator.record(demand, Usage(30_100, 9000))
     assert estimator.expected(demand, refund=True) == (30_100, 9000)
-    assert estimator.worst(demand) == (30_656, 9000)
+    assert estimator.worst_input(demand) == 30_656
     assert estimator.expected(Demand("m", 100, 656, 10), refund=True) == (100, 10)

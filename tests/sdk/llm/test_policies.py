@@ -79,7 +79,8 @@ def test_an_estimated_reservation_admits_a_call_that_a_strict_one_refuses(cluste
 @pytest.mark.parametrize("reserve", ["strict", "estimate"])
 def test_one_long_output_does_not_lock_other_runs_out_of_their_caps(cluster, reserve):
     caps = {"request": {"limit": 5, "per": "run"}}
-    meter = Meter("m", budgets=caps, prices=OUTPUT_PRICE, reserve=reserve, runstate=cluster.rs)
+    prices = {"local-model": {**OUTPUT_PRICE["local-model"], "max_output_tokens": 4096}}
+    meter = Meter("m", budgets=caps, prices=prices, reserve=reserve, runstate=cluster.rs)
     for key, output_tokens in (("long", 64_000), ("short", 5)):
         with runstate.use(cluster.rs.child("request", key=key)), meter.call("local-model", input_tokens=1) as call:
             call.report_usage(input_tokens=1, output_tokens=output_tokens)

@@ -22,7 +22,7 @@ def build(name):
     if "members" in described:
         return ExceptionGroup("several", [build(member) for member in described["members"]])
     special = {
-        "Error": lambda: RuntimeError("failed"),
+        "Error": lambda: RuntimeError(described.get("message", "failed")),
         "Listed": ListedError,
         "RetryLater": lambda: runstate.RetryLater("3d"),
         "OnceFailedError": lambda: runstate.OnceFailedError("failed", 3),
@@ -38,7 +38,7 @@ def test_verdict(name, circumstances, job, once, cause):
     if "unstarted" in circumstances:
         with suppress(Exception), call_tracking.PREPARING:
             raise error
-    options = {each: each in circumstances for each in ("unstorable", "shared")}
+    options = {each: each in circumstances for each in ("unstorable", "shared", "retried")}
     verdict = classify(error, non_retryable=(ListedError,), **options)
     assert (verdict.job, verdict.once, verdict.cause) == (job, once, cause)
 

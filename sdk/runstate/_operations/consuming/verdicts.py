@@ -10,6 +10,8 @@ a shortage leaves no trace on a `once` key, which other customers may share.
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -19,6 +21,13 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._transport.encoding import drop_none
 
 _FINAL = "_final"  # the attribute with which `mark_final` marks an error
+# How providers say that a request exceeds the context window, the size of a body, or a whole limit on tokens.
+_OVERSIZED = re.compile(
+    r"context_length_exceeded|request_too_large|maximum context (length|limit)|exceeds? (the )?context (window|limit)"
+    r"|(prompt|input) is too long|exceeds the (available context size|maximum number of tokens allowed)"
+    r"|longer than the model's context length|request too large for",
+    re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True)
@@ -49,6 +58,7 @@ def classify(
     non_retryable: tuple[type[Exception], ...] = (),
     unstorable: bool = False,
     shared: bool = False,
+    retried: bool = False,
 ) -> Verdict:
     """Return the verdict on an error.
 
@@ -57,6 +67,7 @@ def classify(
         non_retryable: The queue's further final errors.
         unstorable: Whether the work has finished, and no retry could store its result.
         shared: Whether the `once` key is in another run than the request that calls it.
+        retried: Whether the job has had an earlier attempt.
     """
     if isinstance(error, RetryLater):
         return Verdict("postpone", "release", error)
@@ -80,6 +91,8 @@ def classify(
         or (isinstance(error, errors.DeadlockError) and not isinstance(error, errors.TimeoutError))
         # Retries at a cap would keep the job's callers, and their worker slots, from serving other customers.
         or (refusal is not None and cause is not None and cause["exhausted"])
+        # One retry can help, because it asks again for the reply that may have filled the context.
+        or (retried and _is_oversized_request(error))
     )
     once: Literal["retry", "fail", "release"] = "retry"
     if never_started(error) or is_own or (shared and isinstance(error, errors.StoppedError)):
@@ -109,6 +122,13 @@ def is_temporary(refusal: errors.RunstateError) -> bool:
     """Return whether the error that returned a job can pass without a change to the worker."""
     shortages = (errors.BudgetExceededError, errors.RateLimitError, errors.TimeoutError)
     return isinstance(refusal, shortages) or errors.is_transient(refusal)
+
+
+def _is_oversized_request(error: Exception) -> bool:
+    """Clients and frameworks have their own classes of errors, but all quote the provider."""
+    with suppress(Exception):  # from a faulty `__str__`
+        return any(_OVERSIZED.search(str(each)) for each in causes_of(error, implicit=False))
+    return False
 
 
 def _is_refusal(error: Exception) -> bool:

@@ -28,6 +28,7 @@ class Shape:
     Attributes:
         media: The parts of the body whose size says nothing about their tokens.
         instructed: The provider adds instructions, for tools or structured output.
+        continues: The `Usage.reference` of a response whose input and output the provider adds, or "".
     """
 
     output_limit: int | None
@@ -39,6 +40,9 @@ class Shape:
     tools: Sequence[str] = ()
     tool_models: Sequence[str] = ()
     unreported: Sequence[str] = ()
+    searches: int = 1
+    fallbacks: Sequence[str] = ()
+    continues: str = ""
 
 
 @dataclass(frozen=True)

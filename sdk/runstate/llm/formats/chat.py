@@ -28,6 +28,7 @@ def describe(body: Json) -> Shape:
         instructed=any(body.get(name) for name in ("tools", "functions", "response_format")),
         variant=price_variant(body),
         unreported=hosted,
+        fallbacks=[model for model in listed(body.get("models")) if isinstance(model, str)],  # OpenRouter
     )
 
 

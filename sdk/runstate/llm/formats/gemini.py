@@ -59,6 +59,7 @@ def describe(body: Json) -> Shape:
         variant=price_variant({"service_tier": body.get("serviceTier")}),
         tools=["web_searches" for name in tools if name in _SEARCH_TOOLS],
         unreported=[name for name in tools if name not in _SEARCH_TOOLS + _NO_FEE],
+        continues=text_at(body, "continuationToken"),
     )
 
 
@@ -99,6 +100,7 @@ def read(response: Json) -> Outcome | None:
     tier = text_at(reported, "serviceTier") or text_at(reported, "trafficType").removeprefix("ON_DEMAND_")
     given = _by_medium(reported, "promptTokensDetails", "promptTokenDetails", "toolUsePromptTokensDetails")
     cached, made = _by_medium(reported, "cacheTokensDetails"), _by_medium(reported, "candidatesTokensDetails")
+    continuations = (text_at(candidate, "continuationToken") for candidate in objects_at(response, "candidates"))
     return Outcome(
         Usage(
             input_tokens=inputs,
@@ -108,6 +110,7 @@ def read(response: Json) -> Outcome | None:
             model=model or None,
             variant=price_variant({"service_tier": tier}),
             unpriced=tuple(unknown_quantities(reported, _KNOWN)),
+            reference=next(filter(None, continuations), ""),
             **media_counts(given, cached, made),
         )
     )
@@ -157,7 +160,7 @@ class _Chunks(Stream):
             self._generating = True
             for part in objects_at(candidate, "content", "parts"):
                 self._count(part.get("text"))
-            if candidate.get("groundingMetadata"):
+            if candidate.get("groundingMetadata") or candidate.get("continuationToken"):
                 self._response.setdefault("candidates", []).append(candidate)
         if self._choices_finished(candidates, "finishReason") or at(event, "promptFeedback", "blockReason"):
             self._accept()

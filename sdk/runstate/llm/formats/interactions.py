@@ -16,7 +16,7 @@ from runstate.llm.usage import Outcome, Usage
 # The caller runs these tools, or they cost only their tokens.
 _NO_FEE = ("function", "code_execution", "url_context", "computer_use", "file_search", "mcp_server", "tool_search")
 _SEARCH, _SEARCH_CALL = "google_search", "google_search_call"
-_STORED_CONTEXT = ("previous_interaction_id", "cached_content", "continuation_token", "agent", "environment")
+_STORED_CONTEXT = ("cached_content", "continuation_token", "agent", "environment")
 _RUNNING = ("queued", "in_progress")
 _ROLES = {"user_input": "user", "model_output": "model"}
 _KEPT = ("id", "model", "agent", "service_tier", "steps", "usage")
@@ -53,6 +53,7 @@ def describe(body: Json) -> Shape:
         variant=price_variant(body),
         tools=["web_searches" for kind in kinds if kind == _SEARCH],
         unreported=[*unreported, *(["agent"] if text_at(body, "agent") else [])],
+        continues=text_at(body, "previous_interaction_id"),
     )
 
 
@@ -104,6 +105,7 @@ def read(response: Json) -> Outcome | None:
             model=model or None,
             variant=price_variant(response),
             unpriced=(*tools, *unknown_quantities(reported, _KNOWN)),
+            reference=text_at(response, "id"),
             **media_counts(given, cached, _by_medium(reported, "output")),
         )
     )

@@ -28,17 +28,21 @@ def describe(body: Json) -> Shape:
     media, stored = opaque_blocks(body.get("messages"), body.get("system"))
     tools = objects_at(body, "tools")
     kinds = [text_at(tool, "type") for tool in tools]
+    fallbacks = objects_at(body, "fallbacks")
+    searches = [count_at(tool, "max_uses") for tool in tools if text_at(tool, "type").startswith("web_search")]
     return Shape(
-        output_limit=count_at(body, "max_tokens") or None,
+        output_limit=max(count_at(each, "max_tokens") for each in (body, *fallbacks)) or None,
         media=media,
         opaque=stored
         or any(body.get(name) is not None for name in _STORED_CONTEXT)
-        or bool(text_at(body, "thread", "previous_message_id"))
         or any(kind not in ("", "custom") for kind in kinds),
         instructed=any(body.get(name) for name in ("tools", "output_config", "output_format")),
         variant=price_variant(body),
         tools=[fee for fee in map(_fee, kinds) if fee],
         tool_models=[text_at(tool, "model") for tool in tools if text_at(tool, "type").startswith("advisor")],
+        searches=sum(searches) or 1,
+        fallbacks=[text_at(each, "model") for each in fallbacks],
+        continues=text_at(body, "thread", "previous_message_id"),
     )
 
 
@@ -80,6 +84,7 @@ def read(response: Json) -> Outcome | None:
         variant=price_variant(response, reported),
         parts=tuple(parts),
         unpriced=(*unpriced, *unknown_quantities(reported, _KNOWN)),
+        reference=text_at(response, "id"),
     )
     return Outcome(usage, reported_cost(reported)) if usage.total().counts() else None
 

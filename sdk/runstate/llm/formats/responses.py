@@ -17,7 +17,7 @@ _NO_FEE = re.compile(
     r"|programmatic_tool_calling"
 )
 _KNOWN_TOOL_USAGE = re.compile(r"image_gen|web_search\.num_requests")
-_STORED_CONTEXT = ("previous_response_id", "conversation", "prompt", "context_management")
+_STORED_CONTEXT = ("conversation", "prompt", "context_management")
 _RUNNING = ("queued", "in_progress")
 _PREAMBLE = ("response.created", "response.queued", "response.in_progress", "keepalive", "ping")
 _LAST_EVENTS = ("response.completed", "response.incomplete", "response.failed")
@@ -34,11 +34,14 @@ def describe(body: Json) -> Shape:
         opaque=stored
         or any(body.get(name) is not None for name in _STORED_CONTEXT)
         or any(tool.get("type") not in (None, "function", "custom") for tool in tools)
-        or at(body, "reasoning", "mode") == "pro",  # it bills the input of several passes
+        or at(body, "reasoning", "mode") == "pro"  # it bills the input of several passes
+        or bool(at(body, "multi_agent", "enabled")),
         instructed=bool(tools or body.get("text")),
         variant=price_variant(body),
         tools=[fee for fee in fees if fee and fee != "image_generation"],
         tool_models=[_image_model(body)] if "image_generation" in fees else [],
+        searches=count_at(body, "max_tool_calls") or 1,
+        continues=text_at(body, "previous_response_id"),
     )
 
 
@@ -99,6 +102,7 @@ def read(response: Json) -> Outcome | None:
         web_searches=count_at(tool_usage, "web_search", "num_requests") or fees.count("web_searches"),
         storage_searches=fees.count("storage_searches"),
         parts=(image,) if image.counts() else (),
+        reference=text_at(response, "id"),
         unpriced=[
             *(fee for fee in fees if fee and fee not in counted),
             *unknown_quantities(tool_usage, _KNOWN_TOOL_USAGE),

@@ -2,7 +2,6 @@
 
 import { refusals } from '../codes.js';
 import { BudgetExceededError, ConfigError, NonRetryableError } from '../errors.js';
-import { formatAmount, parseAmount } from '../money.js';
 import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
@@ -19,6 +18,7 @@ import { Estimator, type TokenEstimate } from './estimates.js';
 import { type Limits, unitsOf } from './limits.js';
 import { undated } from './model-names.js';
 import type { Price, Prices } from './prices.js';
+import { explainRefusal, explainUnlimited, WaitCheck } from './reservations.js';
 import { Ticket } from './ticket.js';
 import type { Demand } from './usage.js';
 
@@ -46,6 +46,7 @@ export class Accountant {
   readonly #prices: Prices;
   readonly #policy: Policy;
   readonly #estimators = new Map<string, Estimator>();
+  readonly #waits = new WaitCheck();
   #lookup = { dueAt: -Infinity, intervalMs: FIRST_LOOKUP_INTERVAL_MS };
 
   constructor(
@@ -119,7 +120,7 @@ export class Accountant {
     const expected = tokens ?? estimator.expected(demand, refund);
     const price = (from: Estimator, reserve = this.#policy.reserve): Price => {
       if (quote === undefined) return FREE;
-      const prices = [quote.worst(from.worst(demand))];
+      const prices = [quote.bound(from.worstInput(demand))];
       if (reserve === 'estimate') {
         const typical = from.typical(demand);
         const { input_tokens: inputTokens, output_tokens: outputTokens, cache_read_tokens: cached } = typical.counts;
@@ -139,8 +140,13 @@ export class Accountant {
         const budgets = resources.budgets.map((budget) => ({ ...budget, reserve: reserved.amount }));
         const tentative = (isFirst && quote !== undefined) || undefined;
         const options = { label, scopeId, model, chargeOnExpiry: true, tentative, timeoutMs, signal };
+        const unlimited =
+          quote && demand.outputLimit === undefined && this.#policy.reserve === 'strict'
+            ? explainUnlimited(demand.model, quote.outputBound(), reserved.amount)
+            : undefined;
         try {
-          const hold = await holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
+          const holding = holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
+          const hold = await (unlimited ? this.#explainWait(holding, space, budgets, unlimited) : holding);
           await confirmAttempt(hold, signal);
           const warnOnce = this.warnOnce.bind(this);
           return new Ticket(hold, {
@@ -159,13 +165,21 @@ export class Accountant {
           // Refused calls teach nothing, so one long output could otherwise lock every key out for good.
           // Only this second request counts as the key's refusal.
           if ('key' in error.details && isFirst) return acquire(cheapest([reserved, price(new Estimator())]), false);
-          const refusal = withRemedy(error, price(estimator, 'estimate').amount, reserved.amount);
+          const likely = price(estimator, 'estimate').amount;
+          const refusal = await explainRefusal(space, error, { reserved: reserved.amount, likely, unlimited });
           noteRefusal(refusal, { isCap: true });
           throw refusal;
         }
       };
       return acquire(price(estimator), true);
     });
+  }
+
+  #explainWait(holding: Promise<Hold>, space: Space, budgets: { name: string }[], cause: string): Promise<Hold> {
+    const names = budgets.map(({ name }) => name);
+    return this.#waits.watch(holding, space, names, (budget) =>
+      this.warnOnce(`calls wait because others have reserved budget '${budget}'. ${cause}`, 'waits'),
+    );
   }
 
   /** Looks for a budget that the meter omits. The lookups become rarer, but another meter may start at any time. */
@@ -205,16 +219,4 @@ async function findBudget(space: Space, name: string, unchargedModel: string | u
 
 function cheapest(prices: readonly Price[]): Price {
   return prices.reduce((least, priced) => (priced.amount < least.amount ? priced : least));
-}
-
-/** Names `reserve: 'estimate'` as a remedy, if the budget that refused a call would have covered its expected price. */
-function withRemedy(error: BudgetExceededError, expected: bigint, reserve: bigint): BudgetExceededError {
-  if (expected >= reserve) return error;
-  const { message, code, status, requestId, details } = error;
-  const available = String(details.available);
-  if (!/^[\d.]+$/.test(available) || parseAmount(available, 'available') < expected) return error;
-  const remedy =
-    `The meter reserves a call's worst-case price. To reserve its expected price of ${formatAmount(expected)} ` +
-    "instead, pass reserve: 'estimate'.";
-  return new BudgetExceededError(`${message.replace(/\.$/, '')}. ${remedy}`, { code, status, requestId, details });
 }

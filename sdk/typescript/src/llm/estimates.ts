@@ -1,13 +1,14 @@
 /** Predicts the tokens of a call from its request and from recent calls of the same model. */
 
 import { sum } from './formats/fields.js';
+import { largestImage } from './model-limits.js';
+import { rememberContext } from './stored-context.js';
 import { countedInput, type Counts, type Demand, type PartialUsage, type Usage } from './usage.js';
 
 const HISTORY_CALLS = 16;
 const FIRST_OUTPUT_TOKENS = 4096;
 const FIRST_HIDDEN_TOKENS = 2048;
 const FIRST_TYPICAL_TOKENS = 512;
-const UNLIMITED_OUTPUT_TOKENS = 4096; // the least that money is reserved for, if the request sets no limit
 
 export interface TokenEstimate {
   inputTokens: number;
@@ -59,18 +60,19 @@ export class Estimator {
     };
   }
 
-  /** Returns the tokens to reserve money for. */
-  worst(demand: Demand): TokenEstimate {
-    const output = demand.outputLimit ?? Math.max(UNLIMITED_OUTPUT_TOKENS, ...this.#outputs);
-    return { inputTokens: demand.inputBound + this.#hidden(demand), outputTokens: demand.choices * output };
+  /** Returns the input tokens to reserve money for. Each file counts at least as the largest image. */
+  worstInput(demand: Demand): number {
+    const files = demand.files ? demand.files * largestImage(demand.model) : 0;
+    return demand.inputBound + files + this.#hidden(demand);
   }
 
   /** Adds a finished call to the history. */
-  record(demand: Demand, counts: Counts): void {
+  record(demand: Demand, counts: Counts, reference?: string): void {
     const output = Math.ceil(counts.output_tokens / demand.choices);
     this.#outputs = [...this.#outputs, output].slice(-HISTORY_CALLS);
     this.#typicalOutputs = [...this.#typicalOutputs, output].slice(-HISTORY_CALLS);
     this.#inputs.set(demand.marksCache === true, [...this.#recentInputs(demand), counts].slice(-HISTORY_CALLS));
+    if (reference) rememberContext(reference, counts.input_tokens + counts.output_tokens);
     if (!demand.opaque) return;
     const hidden = Math.max(0, counts.input_tokens - demand.inputTokens);
     this.#hiddenInputs = [...this.#hiddenInputs, hidden].slice(-HISTORY_CALLS);

@@ -7,6 +7,7 @@ import { type Amount, parseAmount } from '../money.js';
 import { type Catalog, FEES, type Itemize, type Listing, openCatalog, rateOf12hWrite } from './catalog.js';
 import type { TokenEstimate } from './estimates.js';
 import { OPTIONS, optionsOf, ownPrices } from './guesses.js';
+import { largestOutput } from './model-limits.js';
 import { findEntry, undated } from './model-names.js';
 import { deploymentOf } from './requests.js';
 import { type Counts, type Demand, NO_TOKENS, totalCounts, type Usage } from './usage.js';
@@ -32,8 +33,13 @@ export interface ModelPrices {
   /** Writing to OpenAI's 12-hour cache. Defaults to 2.5 times `input`. */
   cacheWrite12h?: Amount | undefined;
   /** The prices of a call with more input tokens than `above`. */
-  longContext?: (Omit<ModelPrices, 'longContext'> & { above: number }) | undefined;
+  longContext?: (Omit<ModelPrices, 'longContext' | 'maxOutputTokens'> & { above: number }) | undefined;
+  /** The most tokens that the model can write, which a request without an output limit reserves. */
+  maxOutputTokens?: number | undefined;
 }
+
+/** An entry of `prices`. One with only `maxOutputTokens` keeps the prices of genai-prices. */
+export type PricesEntry = ModelPrices | { maxOutputTokens: number };
 
 /** An entry of `prices`. It gets the list's entry of its model, which may know of higher rates for a long input. */
 type Entry = (listed: () => Listing | undefined) => Itemize;
@@ -58,17 +64,26 @@ type Find = (billed: string, requested?: string) => Priced | undefined;
 export class Prices {
   /** By `optionsOf`, and then by model. */
   readonly #own = new Map([['', new Map<string, Entry>()]]);
+  /** By model. */
+  readonly #outputs = new Map<string, number>();
   readonly #provider: string | undefined;
   readonly #name: string | undefined;
 
-  constructor(prices: Readonly<Record<string, ModelPrices>> = {}, provider?: string, name?: string) {
+  constructor(prices: Readonly<Record<string, PricesEntry>> = {}, provider?: string, name?: string) {
     if (!isPlainObject(prices)) {
       throw new ConfigError(`prices: must be an object that maps each model to its prices, not ${show(prices)}`);
     }
     for (const [entry, rates] of Object.entries(prices)) {
       const [model, ...options] = entry.split(OPTION);
       const key = options.sort().join(' ');
-      this.#own.getOrInsert(key, new Map()).set(model!, parse(rates, `prices[${show(entry)}]`));
+      const what = `prices[${show(entry)}]`;
+      const given = checkOptions(rates as ModelPrices, [...RATES, 'longContext', 'maxOutputTokens'], what);
+      const { maxOutputTokens } = given;
+      if (maxOutputTokens !== undefined) {
+        this.#outputs.set(model!, checkCount(maxOutputTokens, `${what}.maxOutputTokens`));
+        if (Object.keys(given).length === 1) continue;
+      }
+      this.#own.getOrInsert(key, new Map()).set(model!, parse(given, what));
     }
     this.#provider = provider;
     this.#name = name;
@@ -84,7 +99,7 @@ export class Prices {
     }
     if (requested === undefined) throw unknownPrice(demand, catalog !== undefined, this.#provider);
     const reportsCost = REPORTS_COST.includes(provider ?? '') || REPORTS_COST_URL.test(demand.url ?? '');
-    return new Quote(demand, requested, find, reportsCost);
+    return new Quote(demand, requested, find, reportsCost, this.#outputs);
   }
 
   #find(catalog: Catalog | undefined, demand: Demand, billed: string, requested: string): Priced | undefined {
@@ -131,12 +146,37 @@ export class Quote {
     private readonly requested: Priced,
     private readonly find: Find,
     private readonly reportsCost: boolean,
+    private readonly outputs: ReadonlyMap<string, number>,
   ) {}
 
-  /** Returns the most that these tokens can cost. */
-  worst({ inputTokens, outputTokens }: TokenEstimate): Price {
-    const { api, longCache, cache12h, variant = {} } = this.demand;
-    const plain = { input_tokens: inputTokens, output_tokens: outputTokens };
+  /** Returns the most output tokens of all choices of the call. */
+  outputBound(model = this.demand.model): number {
+    const { choices, outputLimit } = this.demand;
+    return choices * (outputLimit ?? findEntry(this.outputs, model) ?? largestOutput(model));
+  }
+
+  /** Returns the most that the call can cost with this input. */
+  bound(inputTokens: number): Price {
+    const { searches = 1, fallbacks = [] } = this.demand;
+    const first = this.worst({ inputTokens, outputTokens: this.outputBound() }, searches);
+    let { amount } = first;
+    // A model that declines may be billed too.
+    for (const model of fallbacks) {
+      const priced = this.find(model);
+      if (priced) amount += this.worst({ inputTokens, outputTokens: this.outputBound(model) }, searches, priced).amount;
+    }
+    return { ...first, amount };
+  }
+
+  /** Returns the most that these tokens and searches can cost. */
+  worst({ inputTokens, outputTokens }: TokenEstimate, searches = 0, priced = this.requested): Price {
+    const { api, longCache, cache12h, opaque, files, tools = [], variant = {} } = this.demand;
+    const plain = {
+      input_tokens: inputTokens,
+      output_tokens: outputTokens,
+      web_searches: tools.includes('web_searches') ? searches : 0,
+      storage_searches: tools.includes('storage_searches') ? searches : 0,
+    };
     const cases: Counts[] = [
       plain,
       { ...plain, cache_write_tokens: inputTokens, cache_write_1h_tokens: longCache ? inputTokens : 0 },
@@ -146,10 +186,15 @@ export class Quote {
     if (api === 'gemini' || api === 'interactions')
       cases.push({ ...plain, output_image_tokens: outputTokens }, { ...plain, output_audio_tokens: outputTokens });
     if (api === 'interactions') cases.push({ ...plain, output_video_tokens: outputTokens });
+    // A request for speech is opaque.
+    if (api === 'chat' && opaque) cases.push({ ...plain, output_audio_tokens: outputTokens });
+    // Audio is the most expensive input.
+    const uncached = files ? cases.filter((counts) => !counts.cache_write_tokens) : [];
+    cases.push(...uncached.map((counts) => ({ ...counts, input_audio_tokens: inputTokens })));
     // The provider can fall back to the standard tier.
     const variants = Object.keys(variant).length > 0 ? [variant, {}] : [{}];
     return variants
-      .flatMap((each) => cases.map((counts) => price(this.requested, { counts, variant: each })))
+      .flatMap((each) => cases.map((counts) => price(priced, { counts, variant: each })))
       .reduce((a, b) => (b.amount > a.amount ? b : a));
   }
 
@@ -224,7 +269,7 @@ function price({ itemize }: Priced, usage: Usage): Price {
 }
 
 function parse(prices: ModelPrices, what: string): Entry {
-  const { longContext } = checkOptions(prices, [...RATES, 'longContext'], what);
+  const { longContext } = prices;
   const base = parseRates(prices, what);
   if (longContext === undefined) {
     return (listed) => (usage) => {

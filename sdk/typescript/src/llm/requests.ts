@@ -5,6 +5,7 @@ import { BYTES_PER_TOKEN, priceVariant } from './formats/base.js';
 import { at, isObject, type Json, objectAt, parse, sum, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import { modelOf } from './formats/interactions.js';
+import { contextTokens } from './stored-context.js';
 import type { Api, Demand } from './usage.js';
 
 const TEMPLATE_TOKENS = 256; // the most that a chat template adds, beyond what the JSON syntax of each message covers
@@ -114,18 +115,20 @@ export function paidEndpoint(host: string, path: string): string | undefined {
 
 /** Returns the demand of a request. `url` has no query, and `content` is the JSON text of `body`. */
 export function measure(api: Api, url: string, body: Json, content: string, headers?: Headers): Demand {
-  const { media = [], instructed, choices = 1, ...shape } = FORMATS[api].describe(body);
+  const { media = [], instructed, choices = 1, continues, ...shape } = FORMATS[api].describe(body);
   const { cloud, model } = route(url);
   const textBytes = Math.max(0, Buffer.byteLength(content) - characters(media));
   const added = shape.outputLimit === 0 ? 0 : TEMPLATE_TOKENS + (instructed ? TOOL_PROMPT_TOKENS : 0);
   const tiers = TIER_HEADERS.map((name) => ({ service_tier: headers?.get(name) }));
+  const stored = continues ? contextTokens(continues) : 0;
   return {
     ...shape,
     model: model || (api === 'interactions' ? modelOf(body) : textAt(body, 'model')) || (deploymentOf(url) ?? ''),
-    inputTokens: Math.ceil(textBytes / BYTES_PER_TOKEN),
-    inputBound: textBytes + added,
+    inputTokens: Math.ceil(textBytes / BYTES_PER_TOKEN) + (stored ?? 0),
+    inputBound: textBytes + added + (stored ?? 0),
     choices,
-    opaque: shape.opaque === true || media.length > 0,
+    opaque: shape.opaque === true || media.length > 0 || stored === undefined,
+    files: media.length,
     longCache: content.includes('"1h"') && asksForLongCache(body),
     cache12h: at(body, 'prompt_cache_options', 'ttl') === '12h',
     marksCache: content.includes('"cache_control"') || content.includes('"cachePoint"'),

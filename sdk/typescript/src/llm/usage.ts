@@ -39,6 +39,12 @@ export interface Demand {
   server?: string;
   /** What identifies the caller to that server. Only a salted hash of it leaves the process. */
   credential?: string;
+  /** The number of images, documents and recordings in the input. */
+  files?: number;
+  /** The most searches that the request allows. Without a limit, one is reserved. */
+  searches?: number | undefined;
+  /** The further models that the provider may try. */
+  fallbacks?: string[];
 }
 
 export type Medium = 'audio' | 'image' | 'video';
@@ -70,6 +76,8 @@ export interface Usage {
   parts?: Usage[];
   /** The quantities and tools in the response that the meter does not know how to price. */
   unpriced?: string[];
+  /** What a later request names to continue the response. */
+  reference?: string | undefined;
 }
 
 export interface Billed {

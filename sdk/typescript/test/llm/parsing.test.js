@@ -5,6 +5,7 @@ import { describe, it } from 'node:test';
 import { Meter } from 'runstate-cluster-sdk';
 import { Estimator } from '../../dist/llm/estimates.js';
 import { remedyFor } from '../../dist/llm/guesses.js';
+import { largestImage, largestOutput } from '../../dist/llm/model-limits.js';
 import { findEntry } from '../../dist/llm/model-names.js';
 import { Prices } from '../../dist/llm/prices.js';
 import { exhaustedSeconds, rateLimited } from '../../dist/llm/formats/rate-limits.js';
@@ -68,6 +69,38 @@ describe('calls', () => {
     });
   }
 
+  it('have the largest output and image of their family', () => {
+    for (const [model, ...tokens] of cases('llm', 'largest')) {
+      assert.deepEqual([largestOutput(model), largestImage(model)], tokens, model);
+    }
+  });
+
+  it('reserve the most that they allow', async () => {
+    for (const [name, path, body, dollars] of cases('llm', 'reservations')) {
+      const quote = await prices.quote(demandOf(`http://h${path}`, body));
+      assert.equal(formatAmount(quote.bound(1000).amount), dollars, name);
+    }
+  });
+
+  it('reserve the largest image for each file', () => {
+    const content = Array(20).fill({ type: 'image_url', image_url: { url: 'https://example.com/a.png' } });
+    const demand = demandOf('http://h/v1/chat/completions', { model: 'gpt-4o-mini', messages: [{ content }] });
+    assert.ok(new Estimator().worstInput(demand) > 20 * 48_169);
+  });
+
+  it('count the tokens of a response that they continue, once that has been seen', () => {
+    for (const [path, request, json] of cases('llm', 'continued')) {
+      const unseen = demandOf(`http://h${path}`, request);
+      const reader = readerFor(unseen.api, 'application/json', false, false);
+      read(reader, JSON.stringify(json), 50);
+      const { usage } = reader.outcome;
+      new Estimator().record(unseen, totalCounts(usage), usage.reference);
+      const seen = demandOf(`http://h${path}`, request);
+      assert.deepEqual([unseen.opaque, seen.opaque], [true, false], path);
+      assert.deepEqual([seen.inputBound - unseen.inputBound, seen.inputTokens - unseen.inputTokens], [97_000, 97_000]);
+    }
+  });
+
   it('reserve the price of the cache write that a request asks for', async () => {
     for (const [path, body, dollars] of cases('llm', 'cacheWrites')) {
       const quote = await prices.quote(demandOf(`http://h${path}`, { model: 'm', ...body }));
@@ -127,15 +160,14 @@ describe('requests', () => {
     assert.deepEqual([change('chat', changed), change('responses', seeded)], [undefined, undefined]);
   });
 
-  it('take recent output from the quotas, and reserve money for their limit', () => {
+  it('take recent output from the quotas, and learn the input that the provider adds', () => {
     const estimator = new Estimator();
     const demand = { inputTokens: 100, inputBound: 656, outputLimit: 64_000, choices: 2, opaque: true };
     assert.deepEqual(estimator.expected(demand, true), { inputTokens: 2148, outputTokens: 8192 });
     for (let call = 0; call < 16; call++) estimator.record(demand, { input_tokens: 400, output_tokens: 200 - call });
     assert.deepEqual(estimator.expected(demand, true), { inputTokens: 400, outputTokens: 200 });
     assert.equal(estimator.expected(demand, false).outputTokens, 128_000);
-    assert.deepEqual(estimator.worst(demand), { inputTokens: 956, outputTokens: 128_000 });
-    assert.equal(estimator.worst({ ...demand, outputLimit: undefined }).outputTokens, 8192);
+    assert.equal(estimator.worstInput(demand), 956);
   });
 });
 

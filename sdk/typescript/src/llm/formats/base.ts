@@ -24,13 +24,15 @@ const STORED = ['item_reference', 'reasoning', 'compaction'];
 /** What a request's body says about its cost. */
 export interface Shape extends Pick<
   Demand,
-  'outputLimit' | 'opaque' | 'variant' | 'tools' | 'toolModels' | 'unreported'
+  'outputLimit' | 'opaque' | 'variant' | 'tools' | 'toolModels' | 'unreported' | 'searches' | 'fallbacks'
 > {
   choices?: number;
   /** The parts of the body whose size says nothing about their tokens. */
   media?: unknown[];
   /** Whether the provider adds instructions, for tools or structured output. */
   instructed?: boolean;
+  /** The `Usage.reference` of a response whose input and output the provider adds. */
+  continues?: string;
 }
 
 /** What identifies a request's turn, even after its instructions, tool results or settings have changed. */

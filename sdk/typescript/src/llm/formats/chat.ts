@@ -22,6 +22,7 @@ function describe(body: Json): Shape {
     instructed: [body.tools, body.functions, body.response_format].some(isSet),
     variant: priceVariant(body),
     unreported: hosted,
+    fallbacks: listed(body.models).filter((model) => typeof model === 'string'), // OpenRouter
   };
 }
 

@@ -69,6 +69,7 @@ function describe(request: Json): Shape {
     variant: priceVariant({ service_tier: body.serviceTier }),
     tools: tools.filter((name) => SEARCH_TOOLS.includes(name)).map(() => 'web_searches'),
     unreported: tools.filter((name) => !SEARCH_TOOLS.includes(name) && !NO_FEE.includes(name)),
+    continues: textAt(body, 'continuationToken'),
   };
 }
 
@@ -128,7 +129,9 @@ function read(response: Json): Billed | undefined {
     setMedium(counts, medium, given, tokensIn('cacheTokensDetails'), tokensIn('candidatesTokensDetails'));
   }
   const [variant, unpriced] = [priceVariant({ service_tier: tier }), unknownQuantities(reported, KNOWN)];
-  return { kind: 'billed', usage: { counts, model: model || undefined, variant, unpriced } };
+  const continuations = objectsAt(response, 'candidates').map((each) => textAt(each, 'continuationToken'));
+  const reference = continuations.find(Boolean);
+  return { kind: 'billed', usage: { counts, model: model || undefined, variant, unpriced, reference } };
 }
 
 function countQueries(response: Json): number {
@@ -153,7 +156,7 @@ class Chunks extends Stream {
     for (const candidate of candidates) {
       this.generating = true;
       for (const part of objectsAt(candidate, 'content', 'parts')) this.count(part.text);
-      if (isSet(candidate.groundingMetadata)) {
+      if (isSet(candidate.groundingMetadata) || isSet(candidate.continuationToken)) {
         this.response.candidates = [...objectsAt(this.response, 'candidates'), candidate];
       }
     }

@@ -30,7 +30,7 @@ const NO_FEE = [
   'tool_search',
 ];
 const [SEARCH, SEARCH_CALL] = ['google_search', 'google_search_call'];
-const STORED_CONTEXT = ['previous_interaction_id', 'cached_content', 'continuation_token', 'agent', 'environment'];
+const STORED_CONTEXT = ['cached_content', 'continuation_token', 'agent', 'environment'];
 const RUNNING = ['queued', 'in_progress'];
 const ROLES = new Map([
   ['user_input', 'user'],
@@ -73,6 +73,7 @@ function describe(body: Json): Shape {
     opaque: thoughts || hasAny(body, STORED_CONTEXT) || kinds.some((kind) => kind !== 'function'),
     instructed: [tools, body.response_format].some(isSet),
     variant: priceVariant(body),
+    continues: textAt(body, 'previous_interaction_id'),
     tools: kinds.filter((kind) => kind === SEARCH).map(() => 'web_searches'),
     unreported,
   };
@@ -126,7 +127,9 @@ function read(response: Json): Billed | undefined {
   }
   const tools = grounding.map((each) => textAt(each, 'type')).filter(hasUnknownFee);
   const unpriced = [...tools, ...unknownQuantities(reported, KNOWN)];
-  return { kind: 'billed', usage: { counts, model: model || undefined, variant: priceVariant(response), unpriced } };
+  const reference = textAt(response, 'id');
+  const usage = { counts, model: model || undefined, variant: priceVariant(response), unpriced, reference };
+  return { kind: 'billed', usage };
 }
 
 /** Counts the distinct queries of each kind of search. If the calls show none, there was at least one. */

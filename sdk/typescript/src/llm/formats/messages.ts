@@ -3,7 +3,18 @@
 import { type Billed, type Counts, isEmpty, type Usage } from '../usage.js';
 import { type Conversation, type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
 import { conversation, partsOf, toolName } from './conversations.js';
-import { anyOf, countAt, hasAny, isSet, type Json, objectAt, objectsAt, textAt, unknownQuantities } from './fields.js';
+import {
+  anyOf,
+  countAt,
+  hasAny,
+  isSet,
+  type Json,
+  objectAt,
+  objectsAt,
+  sum,
+  textAt,
+  unknownQuantities,
+} from './fields.js';
 import { reportedCost } from './openai-usage.js';
 
 // The caller runs these tools, or they cost only their tokens. A tool's type ends with the date of its version.
@@ -20,18 +31,19 @@ function describe(body: Json): Shape {
   const { media, stored } = opaqueBlocks(body.messages, body.system);
   const tools = objectsAt(body, 'tools');
   const kinds = tools.map((tool) => textAt(tool, 'type'));
+  const fallbacks = objectsAt(body, 'fallbacks');
+  const searches = tools.filter((tool) => textAt(tool, 'type').startsWith('web_search'));
   return {
-    outputLimit: countAt(body, 'max_tokens') || undefined,
+    outputLimit: Math.max(...[body, ...fallbacks].map((each) => countAt(each, 'max_tokens'))) || undefined,
     media,
-    opaque:
-      stored ||
-      hasAny(body, STORED_CONTEXT) ||
-      textAt(body, 'thread', 'previous_message_id') !== '' ||
-      kinds.some((kind) => kind !== '' && kind !== 'custom'),
+    opaque: stored || hasAny(body, STORED_CONTEXT) || kinds.some((kind) => kind !== '' && kind !== 'custom'),
     instructed: [body.tools, body.output_config, body.output_format].some(isSet),
     variant: priceVariant(body),
     tools: kinds.flatMap(feesOf),
     toolModels: tools.filter((tool) => textAt(tool, 'type').startsWith('advisor')).map((tool) => textAt(tool, 'model')),
+    searches: sum(searches.map((tool) => countAt(tool, 'max_uses'))) || undefined,
+    fallbacks: fallbacks.map((each) => textAt(each, 'model')),
+    continues: textAt(body, 'thread', 'previous_message_id'),
   };
 }
 
@@ -75,6 +87,7 @@ function read(response: Json): Billed | undefined {
     variant: priceVariant(response, reported),
     parts,
     unpriced: [...unpriced, ...unknownQuantities(reported, KNOWN)],
+    reference: textAt(response, 'id'),
   };
   return isEmpty(usage) ? undefined : { kind: 'billed', usage, cost: reportedCost(reported) };
 }

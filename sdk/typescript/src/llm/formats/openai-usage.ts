@@ -17,7 +17,7 @@ const KNOWN = anyOf(
 const CACHE_READS = ['cached_tokens', 'num_cached_tokens', 'prompt_cache_hit_tokens', 'cache_read_input_tokens'];
 
 /** What a response bills outside its `usage`. */
-interface Extras extends Pick<Usage, 'parts' | 'unpriced'> {
+interface Extras extends Pick<Usage, 'parts' | 'unpriced' | 'reference'> {
   counts?: Partial<Counts>;
 }
 
@@ -58,6 +58,7 @@ export function readOutcome(response: Json, extras: Extras = {}): Billed | undef
     variant: priceVariant(response, reported),
     parts: extras.parts ?? [],
     unpriced: [...unpriced, ...(extras.unpriced ?? [])],
+    reference: extras.reference,
   };
   if (counts.input_tokens || counts.output_tokens || cost) return { kind: 'billed', usage, cost };
   return ranNoModel(response) && isEmpty(usage) && usage.unpriced.length === 0 ? { kind: 'billed', usage } : undefined;

@@ -24,7 +24,7 @@ const NO_FEE = anyOf(
 );
 const FREE_ACTIONS = ['open_page', 'find_in_page', 'find'];
 const KNOWN_TOOL_USAGE = anyOf(/image_gen|web_search\.num_requests/);
-const STORED_CONTEXT = ['previous_response_id', 'conversation', 'prompt', 'context_management'];
+const STORED_CONTEXT = ['conversation', 'prompt', 'context_management'];
 const RUNNING = ['queued', 'in_progress'];
 const PREAMBLE = ['response.created', 'response.queued', 'response.in_progress', 'keepalive', 'ping'];
 const LAST_EVENTS = ['response.completed', 'response.incomplete', 'response.failed'];
@@ -38,11 +38,13 @@ function describe(body: Json): Shape {
   return {
     outputLimit: countAt(body, 'max_output_tokens') || undefined,
     media,
-    opaque: stored || hasAny(body, STORED_CONTEXT) || hosted || repeats,
+    opaque: stored || hasAny(body, STORED_CONTEXT) || hosted || repeats || isSet(at(body, 'multi_agent', 'enabled')),
     instructed: [tools, body.text].some(isSet),
     variant: priceVariant(body),
     tools: fees.filter((fee) => fee !== 'image_generation'),
     toolModels: fees.includes('image_generation') ? [imageModel(body)] : [],
+    searches: countAt(body, 'max_tool_calls') || undefined,
+    continues: textAt(body, 'previous_response_id'),
   };
 }
 
@@ -98,6 +100,7 @@ function read(response: Json): Billed | undefined {
       storage_searches: count('storage_searches'),
     },
     parts: isEmpty(image) ? [] : [image],
+    reference: textAt(response, 'id'),
     unpriced: [...fees.filter((fee) => !counted.includes(fee)), ...unknownQuantities(toolUsage, KNOWN_TOOL_USAGE)],
   });
 }

@@ -5,6 +5,13 @@ import * as errors from '../../errors.js';
 import type { Wire } from '../../transport/routes.js';
 import { RetryLater } from './delays.js';
 
+/** How providers say that a request exceeds the context window, the size of a body, or a whole limit on tokens. */
+const OVERSIZED = [
+  /context_length_exceeded|request_too_large|maximum context (length|limit)|exceeds? (the )?context (window|limit)/i,
+  /(prompt|input) is too long|exceeds the (available context size|maximum number of tokens allowed)/i,
+  /longer than the model's context length|request too large for/i,
+];
+
 export interface Circumstances {
   /** A wrapper threw before the user's function was called. */
   unstarted?: boolean;
@@ -12,6 +19,8 @@ export interface Circumstances {
   unstorable?: boolean;
   /** The `once` key is in another run than the request that calls it. */
   shared?: boolean;
+  /** The job has had an earlier attempt. */
+  retried?: boolean;
   /** Matches the errors that a queue lists as `nonRetryable`. */
   listed?: (error: unknown) => boolean;
 }
@@ -27,7 +36,8 @@ export interface Verdict {
   cause: Wire<'FailureCauseView'> | undefined;
 }
 
-export function classify(error: unknown, { unstarted, unstorable, shared, listed }: Circumstances = {}): Verdict {
+export function classify(error: unknown, circumstances: Circumstances = {}): Verdict {
+  const { unstarted, unstorable, shared, retried, listed } = circumstances;
   const refusal = findRefusal(error);
   const cause = refusal && causeOf(refusal);
   const verdict = (job: Verdict['job'], once: Verdict['once']): Verdict => ({ job, once, refusal, cause });
@@ -39,7 +49,8 @@ export function classify(error: unknown, { unstarted, unstorable, shared, listed
   // One customer's trouble must neither pause a worker nor fail a key for the others.
   const ownTrouble = cause?.key !== undefined || (shared && error instanceof errors.StoppedError);
   if (unstarted && !ownTrouble && (isShortage(error) || isMisconfiguration(error))) return verdict('return', 'release');
-  const job = isFinal(error, listed) ? 'fail' : 'retry';
+  // One retry can help, because it asks again for the reply that may have filled the context.
+  const job = isFinal(error, listed) || (retried && isOversizedRequest(error)) ? 'fail' : 'retry';
   if (unstarted || ownTrouble) return verdict(job, 'release');
   return verdict(job, error instanceof errors.NonRetryableError ? 'fail' : 'retry');
 }
@@ -58,7 +69,18 @@ function isShortage(error: unknown): boolean {
 
 function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
   if (error instanceof errors.OnceFailedError && error.cause !== undefined && isFinal(error.cause, listed)) return true;
+  if (error instanceof errors.ConflictError && error.details.reason === 'input_differs') return true; // of a job's key
   return error instanceof errors.NonRetryableError || error instanceof errors.DeadlockError || listed?.(error) === true;
+}
+
+/** Clients and frameworks have their own classes of errors, but all quote the provider. */
+function isOversizedRequest(error: unknown): boolean {
+  try {
+    const texts = unwrap(error).flatMap((each: { code?: unknown; message?: unknown }) => [each.code, each.message]);
+    return texts.some((text) => typeof text === 'string' && OVERSIZED.some((pattern) => pattern.test(text)));
+  } catch {
+    return false; // the getters of a thrown value can throw
+  }
 }
 
 /** Returns whether an error is, or wraps, the failure of another job. */
