@@ -32,6 +32,7 @@ from runstate.llm.reservations import WaitCheck, explain_refusal, explain_unlimi
 from runstate.llm.settlements import Fields, Terms, units
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
 from runstate.verbs.declarations import declare
+from runstate.verbs.owners import check_budgets, check_run
 from runstate.verbs.runs import Run
 
 IDLE_SECONDS = 300.0  # a response that its caller does not read for this long counts as abandoned
@@ -99,7 +100,7 @@ class Ticket:
         """Compute what to acquire. `tokens` replaces the estimate. Raises ConfigError if the model has no price."""
         IDLE_METERS.clear()
         self.account = account
-        self._run = account.run.current().check_thread(account.label)
+        self._run = check_run(account.run.current(), account.label)
         self.demand = demand
         self.outcome = UNKNOWN
         self.partial: Callable[[], PartialUsage | None] | None = None
@@ -230,6 +231,7 @@ class Ticket:
         raise_if_attempt_ended()
         space = self._run.space
         resources = await self._declare()
+        check_budgets(self._run, self.account.label, resources)
         tentative = True
         while True:
             try:

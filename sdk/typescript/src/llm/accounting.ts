@@ -13,6 +13,7 @@ import type { Space } from '../session/space.js';
 import { noteRefusal } from '../verbs/context.js';
 import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
+import { checkBudgets } from '../verbs/owners.js';
 import type { Run } from '../verbs/runs.js';
 import { Estimator, type TokenEstimate } from './estimates.js';
 import { type Limits, unitsOf } from './limits.js';
@@ -134,6 +135,7 @@ export class Accountant {
       const space = run.space.pin();
       const resources = await this.#limits.resolve(space, demand, signal);
       this.#warnIfBudgetIsBypassed(space, demand.model);
+      checkBudgets(this.#run, label, resources.budgets);
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
       const acquire = async (reserved: Price, isFirst: boolean): Promise<Ticket> => {
