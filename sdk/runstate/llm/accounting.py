@@ -30,6 +30,7 @@ from runstate.llm.limits import Limit, Limits
 from runstate.llm.prices import Price, Prices
 from runstate.llm.reservations import WaitCheck, explain_refusal, explain_unlimited
 from runstate.llm.settlements import Fields, Terms, units
+from runstate.llm.stored_limits import forget_stored
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
 from runstate.verbs.declarations import declare
 from runstate.verbs.owners import check_budgets, check_run
@@ -55,6 +56,15 @@ class Account:
     estimators: defaultdict[str, Estimator] = field(default_factory=lambda: defaultdict(Estimator))
     warned: set[Hashable] = field(default_factory=set)
     waits: WaitCheck = field(default_factory=WaitCheck)
+
+    def __post_init__(self) -> None:
+        self.limits.check_at_serve(self.run.space)
+
+    def has_budget(self) -> bool:
+        """Return whether any call is charged money. This may block to ask the cluster."""
+        if not self.limits.declares_budget:
+            run_sync(self.limits.refresh(self.run.space))
+        return self.limits.has_budget()
 
     def warn_once(self, key: Hashable, message: str) -> None:
         """Log a warning, unless this meter has logged one with the same key."""
@@ -254,6 +264,7 @@ class Ticket:
             except (NotFoundError, ValidationError):  # a resource may have been deleted, or its limit lowered
                 for resource in resources:
                     forget(space, resource)
+                forget_stored(space)
                 stale = resources
                 resources = await self._declare()
                 if list(map(_version, resources)) == list(map(_version, stale)):
@@ -284,7 +295,12 @@ class Ticket:
         return self.account.waits.watching(self._run.space, [limit.name for limit in self._of("budgets")], warn)
 
     async def _declare(self) -> list[Resource]:
+        await self.account.limits.refresh(self._run.space)
         self._limits = self.account.limits.of(self.demand.model)
+        prices = self.account.prices if self._of("budgets") else None
+        if prices is not self._prices:  # a budget that the meter omits has been found, or was deleted
+            self._prices = prices
+            self._reserve = self._price(self._estimator, strict=self.account.strict)
         if self.demand.server is not None and (keys := await self._pause_keys()):
             self._limits = pauses.with_keys(self._limits, keys)
         return [await self._declare_limit(limit) for limit in self._limits]

@@ -86,8 +86,10 @@ def _bundled() -> DataSnapshot | None:
 class Prices:
     """The prices of one meter. Amounts are integers, as in `runstate._runtime.money`."""
 
-    def __init__(self, prices: Mapping[str, Mapping[str, Any]] | None, provider: str | None, name: str = "") -> None:
-        """Validate the arguments of `Meter`, and load the data now so that no call has to. Raises ConfigError."""
+    def __init__(
+        self, prices: Mapping[str, Mapping[str, Any]] | None, provider: str | None, name: str = "", *, load: bool = True
+    ) -> None:
+        """Validate the arguments of `Meter`. With `load`, load the data before any call. Raises ConfigError."""
         if prices is not None and not isinstance(prices, Mapping):
             raise ConfigError(f"prices: must be a dict that maps each model to its prices, not {prices!r:.80}")
         self._rates: dict[str, dict[str, Rates]] = {"": {}}  # by `guesses.options_of`, and then by model
@@ -103,6 +105,8 @@ class Prices:
                     continue
             self._rates.setdefault(" ".join(sorted(options)), {})[model] = _parse(rates, what)
         self._provider, self._name = provider, name
+        if not load:
+            return
         bundled = _bundled()
         if bundled is None and not prices:
             raise ConfigError(f"budget: the meter has no prices; {_INSTALL}, or pass prices=")
