@@ -27,14 +27,13 @@ TIMEOUT_SECONDS = 600.0
 
 
 class Meter:
-    """Shares an LLM provider's limits and a dollar budget among all workers that use the same name and options.
+    """Shares an LLM provider's limits and a dollar budget among all workers that use the same name.
 
     Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
     pauses the meter's calls to that host for all workers. A delay of more than 30 seconds pauses only those with the
     same model and credential. Creating a meter sends no request.
 
-    A meter uses only the limits that it is given. One that omits a limit bypasses it, and any pause on it, even if
-    other meters of the same name set it. Give them all the same options.
+    A meter also applies the limits that the cluster stores under its name, even if its own options omit them.
 
     A call that cannot start raises the SDK's error through the provider's client: `BudgetExceededError`,
     `TimeoutError`, `StoppedError`, `UnavailableError`, or `ConfigError` for a model without a price.
@@ -49,7 +48,7 @@ class Meter:
         budget: The spending limit in dollars, in whole cents, such as `"50"`.
         budgets: Further budgets in dollars, by their exact names. Each is an amount, a dict of `limit`, `per`, `by`
             and `warn_at` as in `setup`, or `{}` for a budget that exists. A call is charged to at most four budgets.
-            An empty dict turns off the warning that the meter bypasses a budget of other meters.
+            An empty dict turns off the warning that other meters charge its models to a budget that it lacks.
         reserve: `"strict"` reserves a call's worst-case price. `"estimate"` reserves its expected price, so a small
             budget admits more calls, but those in progress can exceed it.
         stopped_streams: What a stream that ends early is charged. `"estimate"` charges its input and the larger of
@@ -59,8 +58,9 @@ class Meter:
             `prices` also covers the dated snapshots of its model, such as `gpt-4o-2024-08-06`, that have none.
         prices: Maps a model to its `input` and `output` prices in dollars per million tokens, and optionally
             `cache_read`, `cache_write`, `cache_write_1h` and `cache_write_12h`. Its `long_context` has the rates for
-            a call with more input tokens than `above`. Other models are priced by genai-prices. A service tier has
-            its own entry, such as `"gpt-4o service_tier=priority"`.
+            a call with more input tokens than `above`. Its `max_output_tokens` is what a request without an output
+            limit reserves. Other models are priced by genai-prices. A service tier has its own entry, such as
+            `"gpt-4o service_tier=priority"`.
         provider: The genai-prices ID of the provider, such as `"groq"`. By default, the URL selects it.
             If only the model's name suggests one, as behind a gateway, the charge is an estimate.
         estimate: Computes `(input_tokens, output_tokens)` to take from the quotas, given the request's JSON body.
@@ -126,7 +126,7 @@ class Meter:
             label=f"meter {name!r}",
             run=client._run,
             limits=limits,
-            prices=Prices(prices, provider, name) if limits.has_budget() else None,
+            prices=Prices(prices, provider, name, load=limits.declares_budget),
             refund=refund,
             strict=reserve == "strict",
             estimate_stopped=stopped_streams == "estimate",
@@ -247,7 +247,7 @@ class Meter:
         Args:
             model: The model's name, which selects its prices and limits.
             input_tokens: The size of the input. Pass an upper bound to make the budget strict.
-            max_output_tokens: The output limit of the request, if it has one.
+            max_output_tokens: The output limit of the request. Without one, the model's largest output is reserved.
 
         Raises:
             ConfigError: An argument is invalid, or the model has no price.

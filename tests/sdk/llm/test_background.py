@@ -17,7 +17,7 @@ from tests.sdk.llm.test_charges import HOST, client_of, event, streaming
 
 pytestmark = pytest.mark.slow
 
-PRICES = {"research": {"input": "10", "output": "40"}}
+PRICES = {"research": {"input": "10", "output": "40", "max_output_tokens": 4096}}
 REQUEST = {"model": "research", "input": "Survey tidal power.", "background": True}
 QUEUED = {"id": "resp_1", "model": "research", "background": True, "status": "queued", "usage": None}
 DONE = {**QUEUED, "status": "completed", "usage": {"input_tokens": 60_000, "output_tokens": 30_000}}

@@ -10,7 +10,7 @@ import { noteUnsettledCall } from '../operations/durable/warnings/lost-slots.js'
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
 import { hasJobOrRun } from '../verbs/current-run.js';
-import { warnIfLate, warnIfUnrecorded } from '../verbs/durable/lost-jobs.js';
+import { checkRequest, warnIfLate, warnIfUnrecorded } from '../verbs/owners.js';
 import type { Accountant } from './accounting.js';
 import { remember, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
@@ -276,6 +276,7 @@ class Exchange {
       const failure = `failed to read the body of POST ${path}, so it was not sent`;
       throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
     }
+    checkRequest(`a call of ${accountant.label}`, content);
     warnIfUnrecorded(`a call of ${accountant.label}`);
     if (hasJobOrRun() && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);

@@ -18,7 +18,7 @@ import { instrument, uninstrument } from './instrument.js';
 import { hookLangChain } from './langchain.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { sendingFor } from './nesting.js';
-import { type ModelPrices, Prices } from './prices.js';
+import { Prices, type PricesEntry } from './prices.js';
 import { unsent } from './refusals.js';
 
 const OPTIONS = [
@@ -41,7 +41,7 @@ export interface MeterOptions extends MeterLimits {
   /**
    * Further budgets in dollars, by name, such as `{ 'per-request': { limit: '0.50', per: 'run' } }`. A call reserves from
    * all of its budgets, at most four, or from none. `{}` uses a budget that must exist. Empty `budgets`
-   * turn off the warning that the meter bypasses a budget of other meters.
+   * turn off the warning that other meters charge its models to a budget that it lacks.
    */
   budgets?: Readonly<Record<string, Amount | MeterBudget>> | undefined;
   /**
@@ -57,7 +57,7 @@ export interface MeterOptions extends MeterLimits {
   /** Further limits for each model, as requests name it. An entry here or in `prices` covers dated snapshots too. */
   models?: Readonly<Record<string, MeterLimits>> | undefined;
   /** Prices by model. Other models are priced by `@pydantic/genai-prices`, if that is installed. */
-  prices?: Readonly<Record<string, ModelPrices>> | undefined;
+  prices?: Readonly<Record<string, PricesEntry>> | undefined;
   /** The genai-prices ID of the provider, such as `'groq'`. By default, the URL selects it, or it is guessed. */
   provider?: string | undefined;
   /** Computes the tokens to take from the quotas, and for `reserve: 'estimate'`, given the request's JSON body. */
@@ -95,7 +95,7 @@ export interface InstrumentOptions {
 }
 
 /**
- * Shares an LLM provider's limits and a dollar budget among all workers with the same name and options, also in Python.
+ * Shares an LLM provider's limits and a dollar budget among all workers with the same name, also in Python.
  *
  * Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
  * pauses the meter's calls to the same host, in all workers. A delay of more than 30 seconds pauses only those with the same
@@ -104,8 +104,7 @@ export interface InstrumentOptions {
  * The cluster never receives prompts or provider keys. Only a durable job stores the responses. Creating a meter sends no
  * request.
  *
- * A meter uses only the limits that it is given. One that omits a limit bypasses it, and any pause on it, even if other
- * meters of the same name set it. Give them all the same options.
+ * A meter also applies the limits that the cluster stores under its name, even if its own options omit them.
  *
  * @example
  * const meter = new Meter('openai', { rpm: 500, tpm: 200_000, budget: '5' });

@@ -171,7 +171,7 @@ export class Ticket {
     const counts = totalCounts(usage);
     const { input_tokens: inputTokens, output_tokens: outputTokens } = counts;
     const ran = inputTokens + outputTokens > 0;
-    if (ran && !estimated) estimator.record(demand, counts);
+    if (ran && !estimated) estimator.record(demand, counts, usage.reference);
     const priced = ran && quote ? quote.priceOf(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
     for (const name of priced.unpriced) {
       const model = demand.model || (usage.model ?? 'unknown');

@@ -266,6 +266,7 @@ export interface components {
             amount: string;
             settleBy?: string | null;
             messageId?: string;
+            onExpiry?: "CHARGE" | "RELEASE";
         };
         BudgetView: {
             id: string;
@@ -520,6 +521,9 @@ export interface components {
             description: string;
             remedy: string;
         };
+        CostRestored: {
+            cost: string;
+        };
         DeadMessage: {
             id: string;
             scopeId: string;
@@ -688,9 +692,9 @@ export interface components {
         FamilyCost: {
             cost: string;
             estimatedCost: string;
-            descendants: number;
             withoutHistory: number;
             partial: boolean;
+            descendants?: number;
         };
         FencedWrite: {
             messageId: string;
@@ -956,6 +960,11 @@ export interface components {
             expiresAt?: string | null;
             overlapSeconds?: number;
         };
+        LimitNames: {
+            allowances: string[];
+            permits: string[];
+            budgets: string[];
+        };
         ListedKey: {
             id: string;
             key?: string;
@@ -1217,6 +1226,7 @@ export interface components {
             topics?: string[] | null;
             question?: unknown;
             closes?: string | null;
+            waitedMs?: number | null;
         };
         NewRunTask: {
             taskKey: string;
@@ -1697,6 +1707,7 @@ export interface components {
             topics?: string[] | null;
             question?: unknown;
             closes?: string | null;
+            waitedMs?: number | null;
             at: string;
             attempt: number;
             generation: number;
@@ -1829,6 +1840,7 @@ export interface components {
             tags?: {
                 [key: string]: string;
             } | null;
+            sharesCap?: boolean;
         };
         SentToTask: {
             number: number;
@@ -1939,6 +1951,7 @@ export interface components {
             until?: string;
             topics?: string[];
             durationMs?: number;
+            waitedMs?: number;
             inputTokens?: number;
             outputTokens?: number;
             cost?: string;
@@ -2147,6 +2160,7 @@ export interface components {
             historyFormat?: number | null;
             build?: string | null;
             leftovers?: boolean;
+            onExpiry?: "CHARGE" | "RELEASE";
             maxTasks: number;
         };
         TasksAdmitRequest: {
@@ -2160,6 +2174,7 @@ export interface components {
             historyFormat?: number | null;
             build?: string | null;
             leftovers?: boolean;
+            onExpiry?: "CHARGE" | "RELEASE";
         };
         TasksAdmitted: {
             tasks: components["schemas"]["TaskAdmitted"][];
@@ -2180,6 +2195,10 @@ export interface components {
         TasksReopenRequest: {
             retriedAt?: string | null;
             input?: unknown;
+        };
+        TasksRestoreCostRequest: {
+            cost: string;
+            estimatedCost?: string;
         };
         TasksRestoreStepsRequest: {
             historyId: string;
@@ -2706,6 +2725,9 @@ export interface components {
                 body: components["schemas"]["KeysRotateRequest"];
                 response: components["schemas"]["RotatedKey"];
             };
+            "GET /limits/by-name/{name}": {
+                response: components["schemas"]["LimitNames"];
+            };
             "GET /mailboxes": {
                 response: components["schemas"]["MailboxList"];
             };
@@ -3123,6 +3145,10 @@ export interface components {
             };
             "GET /tasks/{taskId}/cost": {
                 response: components["schemas"]["FamilyCost"];
+            };
+            "POST /tasks/{taskId}/cost": {
+                body: components["schemas"]["TasksRestoreCostRequest"];
+                response: components["schemas"]["CostRestored"];
             };
             "POST /tasks/{taskId}/detach": {
                 body: components["schemas"]["TasksDetachRequest"];
