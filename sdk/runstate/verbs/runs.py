@@ -41,7 +41,6 @@ from runstate.errors import ConfigError, ConflictError, NonRetryableError, NotFo
 from runstate.keys import check_name, hash_args
 from runstate.signals import AnyOf, Flag, Signal, call_in
 from runstate.units import Duration
-from runstate.verbs import stray_threads
 from runstate.verbs.context import RunContext, RunInfo, context
 
 POLL_INTERVAL_SECONDS = 5.0
@@ -223,16 +222,6 @@ class Run:
                 "through `client.run(name)`, which ignores `use`."
             )
         return _Borrowed(used, self.space)
-
-    def check_thread(self, what: str) -> Run:
-        """Return this current run. Warn if `what`, whose result or cost depends on it, may be meant for another."""
-        if self.space.session.has_requests and self.follows_use and used_run() is None:
-            stray_threads.warn_if_stray(
-                f"{what} works in the default run, because its thread does not inherit the `use` of the code that "
-                "started it. Requests can then get each other's results and escape their budgets. "
-                f"{stray_threads.REMEDY} If the default run is intended, make the call through `runstate.run(name)`."
-            )
-        return self
 
     @property
     def is_replaced(self) -> bool:

@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import running_loop
 from runstate.units import check_count
-from runstate.verbs.owners import install
 from runstate.verbs.queues.queue import Queue
 
 T = TypeVar("T")
@@ -22,13 +21,13 @@ EXIT_SECONDS = 60.0  # after which another thread is taken to keep the process a
 
 
 class _ContextExecutor(ThreadPoolExecutor):
-    """Passes a durable job's context on to its threads, because some frameworks run tools with `run_in_executor`."""
+    """The pool of `run_in_executor`, whose calls histories have recorded for longer than those of other pools."""
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         routine = ROUTINE.get()
         call: Callable[[], T] = partial(function, *args, **kwargs)
-        # The replay of a history without records of such calls would diverge at them.
-        if routine is not None and not routine.execution.store.origin.lacks_executor_calls:
+        origin = None if routine is None else routine.execution.store.origin
+        if origin is not None and origin.lacks_pool_calls and not origin.lacks_executor_calls:
             call = partial(copy_context().run, call)
         try:
             return super().submit(call)
@@ -36,9 +35,6 @@ class _ContextExecutor(ThreadPoolExecutor):
             if "shutdown" not in str(error) or not threading.current_thread().daemon:
                 raise
             return _fail_unless_exited(error)
-
-
-hook_thread_pools = install
 
 
 def _fail_unless_exited(error: RuntimeError) -> Future[Any]:
