@@ -156,7 +156,12 @@ class Attempt(CallHooks):
         return lost_to_cancellation or self._received.task_state == "CANCELLED"
 
     def _classify(self, error: BaseException) -> Verdict:
-        verdict = classify(error, non_retryable=self._policy.non_retryable, unstorable=self._unstorable)
+        verdict = classify(
+            error,
+            non_retryable=self._policy.non_retryable,
+            unstorable=self._unstorable,
+            retried=self.context.attempt > 1,
+        )
         # Each further attempt would meet the same failure, for minutes at every level of a tree.
         is_futile = self._durable is not None and follows_failed_job(error)
         return replace(verdict, job="fail") if is_futile and verdict.job == "retry" else verdict

@@ -202,7 +202,12 @@ export class Attempt {
     const { lease, message } = received;
     const { started, unstorable } = this.#call;
     const listed = (each: unknown): boolean => this.#isListed(each);
-    const { job: verdict, refusal } = classify(error, { unstarted: !started, unstorable, listed });
+    const { job: verdict, refusal } = classify(error, {
+      unstarted: !started,
+      unstorable,
+      retried: message.attempt > 1,
+      listed,
+    });
     if (verdict === 'return') throw error;
     if (this.#hookHold) await this.#hookHold.precedeOutcome();
     if (verdict === 'postpone') return this.#job.fail(error);
