@@ -21,10 +21,10 @@ _OUTPUTS = (
     (r"gemini-[23]", 65_536),
     (r"gemini-(4|helium)|kimi-k3", 1_048_576),
     (r"nova-(micro|lite|pro|premier)", 10_000),
-    (r"gpt-oss|glm-|minimax-", 131_072),
+    (r"gpt-oss|glm-|minimax-|moonshot-v1|muse-|ergo-|openai\.gpt-6", 131_072),
     (r"deepseek-(v3\.2|v4|flash)", 393_216),
     (r"stral|kimi-k2|grok-(code|build-0)", 262_144),
-    (r"grok-4\.[5-7]", 500_000),
+    (r"grok-4\.[5-7]", 524_288),
     (r"grok-", 1_000_000),
     (r"", 128_000),
 )

@@ -17,10 +17,10 @@ const OUTPUTS: [RegExp, number][] = [
   [/gemini-[23]/i, 65_536],
   [/gemini-(4|helium)|kimi-k3/i, 1_048_576],
   [/nova-(micro|lite|pro|premier)/i, 10_000],
-  [/gpt-oss|glm-|minimax-/i, 131_072],
+  [/gpt-oss|glm-|minimax-|moonshot-v1|muse-|ergo-|openai\.gpt-6/i, 131_072],
   [/deepseek-(v3\.2|v4|flash)/i, 393_216],
   [/stral|kimi-k2|grok-(code|build-0)/i, 262_144],
-  [/grok-4\.[5-7]/i, 500_000],
+  [/grok-4\.[5-7]/i, 524_288],
   [/grok-/i, 1_000_000],
 ];
 const OTHER_OUTPUT = 128_000;
