@@ -81,7 +81,8 @@ def spent(done):
 @pytest.mark.slow
 def test_official_clients_are_charged_their_bill(rs, provider):
     rs.setup(budgets={"per-customer": {"limit": 100, "by": "customer"}})
-    options = ["--budget", "0.10", "--charge", "per-customer", "--tag", "customer=acme"]  # less than the worst case
+    options = ["--budget", "0.10", "--reserve", "estimate"]  # less than the worst case
+    options += ["--charge", "per-customer", "--tag", "customer=acme"]
     done = subprocess.run([*METER, *options, sys.executable, "-c", OFFICIAL_CLIENTS], capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (0, "the Nile\n" * 2), done.stderr
     (key,) = rs.budgets.keys("per-customer")
@@ -122,11 +123,11 @@ def test_a_command_without_a_call_is_reported_while_it_runs(rs, monkeypatch, cap
 
 
 def test_each_command_has_its_own_budget_and_fails_at_it(rs, provider):
-    capped = meter("--budget", "0.05", calls=10)
+    capped = meter("--budget", "0.21", calls=20)
     assert (capped.returncode, spent(capped)) == (70, provider.bill)
-    assert "too little is left of --budget 0.05" in capped.stderr
-    assert provider.stats()["calls"] == 3  # of $0.02 each: the last one's estimate still fitted
-    assert meter("--budget", "0.05", calls=2).returncode == 0
+    assert "too little is left of --budget 0.21" in capped.stderr
+    assert provider.stats()["calls"] == 3  # of $0.02 each: a fourth could cost $0.16
+    assert meter("--budget", "0.21", calls=2).returncode == 0
 
 
 @pytest.fixture
@@ -139,7 +140,7 @@ def no_cluster(monkeypatch, tmp_path):
 @pytest.mark.slow
 def test_budget_needs_no_cluster_and_the_command_gets_none(no_cluster, provider, tmp_path):
     agent = f"{CARELESS_AGENT}\nprint([name for name in os.environ if name.startswith('RUNSTATE')])"
-    done = meter("--budget", "0.05", agent=agent, calls=10)
+    done = meter("--budget", "0.21", agent=agent, calls=10)
     assert (done.returncode, done.stdout, spent(done), provider.stats()["calls"]) == (70, "[]\n", provider.bill, 3)
     assert done.stderr.splitlines()[:2] == [
         "runstate: no cluster is configured, so a private in-memory server counts this command's spending",
@@ -176,7 +177,7 @@ def test_unusable_proxy_is_reported_before_the_command_starts(rs, monkeypatch, c
 
 @pytest.mark.slow
 def test_commands_of_one_name_share_their_limits(rs, provider):
-    assert meter("--name", "team", "--budget", "0.05", "--rpm", "3", calls=2).returncode == 0
+    assert meter("--name", "team", "--budget", "0.21", "--rpm", "3", calls=2).returncode == 0
     second = meter("--name", "team", calls=2)
     assert (second.returncode, "limits set team" in second.stderr, provider.stats()["calls"]) == (70, True, 3)
     rs.budgets.update("team", limit=5)

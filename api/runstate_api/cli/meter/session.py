@@ -143,9 +143,14 @@ def _explain(refusal: runstate.RunstateError, arguments: argparse.Namespace) -> 
     if not isinstance(refusal, runstate.BudgetExceededError) or refusal.budget is None:
         return str(refusal)
     if refusal.budget == own_budget(arguments.budget):
-        return f"too little is left of --budget {arguments.budget}. Resume the agent with a new --budget."
+        alternative = ", or with --reserve estimate" if arguments.reserve == "strict" else ""
+        return (
+            f"too little is left of --budget {arguments.budget} for what the next call can cost. Resume the agent with "
+            f"a new --budget{alternative}."
+        )
+    message = str(refusal).removesuffix(".").replace('reserve="estimate"', "--reserve estimate")
     selection = shlex.join([refusal.budget, *(["--key", refusal.key] if refusal.key else [])])
-    return f"{str(refusal).removesuffix('.')}. To raise it, run `runstate limits set {selection} --limit AMOUNT`."
+    return f"{message}. To raise the budget, run `runstate limits set {selection} --limit AMOUNT`."
 
 
 def _spending(space: SpaceReader, run_id: str) -> str:
