@@ -12,7 +12,7 @@ import { startClient } from '../support/verbs.js';
 const CHAT = '/v1/chat/completions';
 const prices = {
   large: { input: '3', output: '15', cacheRead: '0.30', cacheWrite: '3.75' },
-  research: { input: '10', output: '40' },
+  research: { input: '10', output: '40', maxOutputTokens: 4096 },
 };
 
 const event = (data) => `data: ${JSON.stringify(data)}\n\n`;
