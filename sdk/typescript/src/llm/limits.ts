@@ -8,15 +8,17 @@ import { budgetFields } from '../operations/billing/settings.js';
 import { noteDeclared } from '../operations/billing/spending.js';
 import type { Space } from '../session/space.js';
 import { type OptionalBudget, parseBudget } from '../verbs/budget-settings.js';
-import { declare } from '../verbs/declarations.js';
+import { checkAtServe, declare } from '../verbs/declarations.js';
 import type { Named } from '../verbs/holds.js';
 import type { TokenEstimate } from './estimates.js';
 import { findEntry } from './model-names.js';
 import { ALL_PAUSES, keysFor, type Pause } from './pauses.js';
+import { readStored, type StoredLimits } from './stored-limits.js';
 import type { Demand } from './usage.js';
 
 // A hold waits for the first quota that is short, so the narrowest come first.
 const QUOTAS = { outputTpm: 'output_tpm', inputTpm: 'input_tpm', tpm: 'tpm', rpm: 'rpm' } as const;
+const QUOTA_ORDER = Object.keys(QUOTAS) as (keyof typeof QUOTAS)[];
 export const LIMIT_OPTIONS = ['rpm', 'tpm', 'inputTpm', 'outputTpm', 'concurrency', 'budget'] as const;
 const SHARED_COOLDOWN = 'llm:cooldown'; // a meter without quotas has a key in it, for the pauses that have no host
 const BUDGETS_PER_CALL = 4;
@@ -54,14 +56,19 @@ export interface Resources {
   budgets: Named<'budgets'>[];
 }
 
-/** The resources of one meter, by model. */
+/** The resources of one meter, by model: those that it declares, and those that were stored at its last `refresh`. */
 export class Limits {
+  /** Whether the meter's options name a budget for any call. */
+  readonly declaresBudget: boolean;
+  /** Whether it was given empty `budgets`. */
+  readonly omitsOnPurpose: boolean;
   readonly #name: string;
-  readonly #omitsOnPurpose: boolean;
   readonly #shared: Resources;
   readonly #byModel = new Map<string, Resources>();
-  /** Names the meter in the keys of its pauses. One without quotas bypasses the pauses of the others. */
-  readonly #pauseOwner: string;
+  readonly #declaredNames: string[] = [];
+  #stored: StoredLimits | undefined;
+  #storedShared = noResources();
+  #storedByModel = new Map<string, Resources>();
 
   /** Throws `ConfigError` if an option of `Meter` is invalid. */
   constructor(
@@ -76,43 +83,82 @@ export class Limits {
     }
     const shared = (this.#shared = parse(space, name, limits, ''));
     this.#name = name;
-    this.#pauseOwner = shared.quotas.length > 0 ? name : `${name}:cooldown`;
     shared.budgets = checkBudgets([...parseBudgets(space, budgets === undefined ? {} : budgets), ...shared.budgets]);
-    this.#omitsOnPurpose = budgets !== undefined && Object.keys(budgets).length === 0;
-    const unpaused = shared.quotas.map((each) => ({ ...each, pauses: [] }));
+    this.omitsOnPurpose = budgets !== undefined && Object.keys(budgets).length === 0;
     for (const [model, options] of Object.entries(models)) {
       const what = `models[${show(checkName(model, 'models'))}]`;
       const own = parse(space, `${name}:${model}`, checkOptions(options, LIMIT_OPTIONS, what), `${what}.`);
-      this.#byModel.set(model, {
-        quotas: own.quotas.length > 0 ? [...own.quotas, ...unpaused] : shared.quotas,
-        pools: [...own.pools, ...shared.pools],
-        budgets: checkBudgets([...own.budgets, ...shared.budgets]),
-      });
+      checkBudgets([...own.budgets, ...shared.budgets]);
+      this.#byModel.set(model, own);
     }
-    for (const resources of [shared, ...this.#byModel.values()]) {
-      for (const budget of resources.budgets) noteDeclared(budget.name, budget.settings);
+    const declared = [shared, ...this.#byModel.values()];
+    this.declaresBudget = declared.some((resources) => resources.budgets.length > 0);
+    for (const { quotas, pools, budgets } of declared) {
+      for (const quota of quotas) checkAtServe(space, 'allowances', quota.name, quota.settings);
+      for (const pool of pools) checkAtServe(space, 'permits', pool.name, pool.settings);
+      for (const budget of budgets) {
+        checkAtServe(space, 'budgets', budget.name, budget.settings);
+        noteDeclared(budget.name, budget.settings);
+      }
+      this.#declaredNames.push(...[...quotas, ...pools, ...budgets].map((each) => each.name));
     }
+  }
+
+  /** Adds the limits that are stored under the meter's name. */
+  async refresh(space: Space, signal?: AbortSignal): Promise<void> {
+    const stored = await readStored(space, this.#name, this.#declaredNames, signal);
+    if (stored === this.#stored) return;
+    this.#stored = stored;
+    this.#storedByModel = parseStored(this.#name, stored);
+    this.#storedShared = this.#storedByModel.get('') ?? noResources();
+    this.#storedByModel.delete('');
+  }
+
+  /** Returns the limits of a call of this model. Throws `ConfigError` if it has too many budgets. */
+  of(model: string): Resources {
+    const declared = findEntry(this.#byModel, model) ?? noResources();
+    const own = withStored(declared, findEntry(this.#storedByModel, model), this.#shared);
+    const shared = withStored(this.#shared, this.#storedShared, declared);
+    const unpaused = (): Quota[] => shared.quotas.map((each) => ({ ...each, pauses: [] }));
+    return {
+      quotas: own.quotas.length > 0 ? [...own.quotas, ...unpaused()] : shared.quotas,
+      pools: [...own.pools, ...shared.pools],
+      budgets: checkBudgets([...own.budgets, ...shared.budgets]),
+    };
   }
 
   /** Returns whether a call of this model is charged money. */
   hasBudget(model: string): boolean {
-    return this.#declared(model).budgets.length > 0;
+    return this.of(model).budgets.length > 0;
+  }
+
+  /** Whether any call is charged money. */
+  get hasAnyBudget(): boolean {
+    return this.declaresBudget || Boolean(this.#stored?.names.budgets.length);
+  }
+
+  /** Whether the cluster stores a limit under the meter's name that its options lack. */
+  get hasOmitted(): boolean {
+    const stored = Object.values(this.#stored?.names ?? {}).flat();
+    return stored.some((name) => !this.#declaredNames.includes(name));
   }
 
   get hasModels(): boolean {
     return this.#byModel.size > 0;
   }
 
-  /** The meter's name, unless its calls are charged to the budget of that name, or it was given empty `budgets`. */
+  /** The meter's name, unless it was given empty `budgets`. */
   get unchargedName(): string | undefined {
-    return this.#omitsOnPurpose || this.#shared.budgets.some(({ name }) => name === this.#name)
-      ? undefined
-      : this.#name;
+    return this.omitsOnPurpose || this.#shared.budgets.some(({ name }) => name === this.#name) ? undefined : this.#name;
   }
 
-  /** Returns the resources that a call acquires. Throws `ConfigError` if the cluster cannot provide them. */
-  async resolve(space: Space, demand: Demand, signal: AbortSignal | undefined): Promise<Resources> {
-    const resources = this.#declared(demand.model);
+  /** Returns the resources that a call with these limits acquires. Throws `ConfigError` if they do not suit a meter. */
+  async resolve(
+    space: Space,
+    demand: Demand,
+    signal: AbortSignal | undefined,
+    resources = this.of(demand.model),
+  ): Promise<Resources> {
     for (const { name, settings } of resources.budgets.filter((each) => each.settings.currency === undefined)) {
       const { currency } = await declare(space, 'budgets', name, settings, signal);
       if (currency !== 'USD') {
@@ -122,7 +168,9 @@ export class Limits {
     const quotas =
       resources.quotas.length > 0 ? resources.quotas : [{ ...cooldownQuota(SHARED_COOLDOWN), key: this.#name }];
     if (demand.server === undefined) return { ...resources, quotas };
-    const hasOwnQuota = resources.quotas.length > this.#shared.quotas.length;
+    const hasOwnQuota = [this.#byModel, this.#storedByModel].some(
+      (each) => findEntry(each, demand.model)?.quotas.length,
+    );
     const keys = await this.#pauseKeys(space, demand, hasOwnQuota, signal);
     if (keys.length === 0 || quotas.length + keys.length > QUOTAS_PER_HOLD) return { ...resources, quotas };
     return { ...resources, quotas: [...quotas.map((each) => ({ ...each, pauses: [] })), ...keys] };
@@ -130,19 +178,54 @@ export class Limits {
 
   /** Returns the keys that carry a call's pauses, or none if the API key may not create their quotas. */
   async #pauseKeys(space: Space, demand: Demand, hasOwnQuota: boolean, signal?: AbortSignal): Promise<Quota[]> {
-    const keys = keysFor(this.#pauseOwner, space.id, demand, hasOwnQuota).map((key) => ({
-      ...cooldownQuota(key.name),
-      ...key,
-    }));
+    const hasQuota = this.#shared.quotas.length + this.#storedShared.quotas.length > 0;
+    const keys = keysFor(hasQuota ? this.#name : `${this.#name}:cooldown`, space.id, demand, hasOwnQuota).map(
+      (key) => ({
+        ...cooldownQuota(key.name),
+        ...key,
+      }),
+    );
     for (const key of keys) {
       if (!(await canDeclare(space, key, signal))) return [];
     }
     return keys;
   }
+}
 
-  #declared(model: string): Resources {
-    return findEntry(this.#byModel, model) ?? this.#shared;
+function noResources(): Resources {
+  return { quotas: [], pools: [], budgets: [] };
+}
+
+/** Returns the stored limits by model. Those of all models are under ''. */
+function parseStored(meter: string, { names }: StoredLimits): Map<string, Resources> {
+  const found = new Map<string, Resources>();
+  const of = (model: string): Resources => found.getOrInsertComputed(model, noResources);
+  const modelOf = (name: string, suffix: string): string => name.slice(meter.length + 1, -suffix.length);
+  for (const name of names.budgets) of(name.slice(meter.length + 1)).budgets.push({ name, settings: {} });
+  const ending = (all: string[], suffix: string): string[] =>
+    all.filter((name) => name.endsWith(suffix) && name !== meter);
+  for (const name of ending(names.permits, ':concurrency'))
+    of(modelOf(name, ':concurrency')).pools.push({ name, settings: {} });
+  for (const option of QUOTA_ORDER) {
+    const suffix = `:${QUOTAS[option]}`;
+    for (const name of ending(names.allowances, suffix)) {
+      of(modelOf(name, suffix)).quotas.push({ option, name, settings: {}, pauses: ALL_PAUSES });
+    }
   }
+  return found;
+}
+
+/** Returns the declared resources, with the stored ones that neither they nor the call's `others` have. */
+function withStored(declared: Resources, stored: Resources | undefined, others: Resources): Resources {
+  if (stored === undefined) return declared;
+  const omitted = <T extends { name: string }>(limits: T[], ...known: T[][]): T[] =>
+    limits.filter(({ name }) => !known.flat().some((each) => each.name === name));
+  const quotas = [...declared.quotas, ...omitted(stored.quotas, declared.quotas)];
+  return {
+    quotas: quotas.sort((a, b) => QUOTA_ORDER.indexOf(a.option) - QUOTA_ORDER.indexOf(b.option)),
+    pools: [...declared.pools, ...omitted(stored.pools, declared.pools)],
+    budgets: [...declared.budgets, ...omitted(stored.budgets, declared.budgets, others.budgets)],
+  };
 }
 
 /** Returns the units that a call with these tokens takes from a quota. */
@@ -183,8 +266,8 @@ function checkBudgets(budgets: Named<'budgets'>[]): Named<'budgets'>[] {
 
 /** `where` precedes the name of an option in error messages. */
 function parse(space: Space, prefix: string, limits: MeterLimits, where: string): Resources {
-  const resources: Resources = { quotas: [], pools: [], budgets: [] };
-  for (const option of Object.keys(QUOTAS) as Quota['option'][]) {
+  const resources = noResources();
+  for (const option of QUOTA_ORDER) {
     if (limits[option] === undefined) continue;
     const units = checkCount(limits[option], where + option);
     resources.quotas.push(quota(option, resourceName(prefix, QUOTAS[option]), units, 60));

@@ -16,6 +16,8 @@ export const timings = {
   chargeWaitMs: 1000,
   /** The interval between reads of a run's state while a call is in progress. */
   runPollMs: 5000,
+  /** For how long a meter relies on its list of the limits that are stored under its name. */
+  storedLimitsMs: 10_000,
   /** The interval between checks whether running jobs were cancelled. */
   cancellationPollMs: 1500,
   /** How long an open long poll for cancellations is kept, because replacing it costs a new connection. */

@@ -22,7 +22,7 @@ import type { Space } from '../session/space.js';
 import { declaredBudget, type OptionalBudget } from './budget-settings.js';
 import type { CallHooks } from './calls/hooks.js';
 import { noteRefusal } from './context.js';
-import { alreadyDeclared, declare, withDeclared } from './declarations.js';
+import { alreadyDeclared, checkAtServe, declare, withDeclared } from './declarations.js';
 import { holdDeclared, holdStage, type Named } from './holds.js';
 import { checkBudgets } from './owners.js';
 import type { Run } from './runs.js';
@@ -36,7 +36,10 @@ export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[
   cost?: ((result: R) => Amount | PromiseLike<Amount>) | undefined;
   /** How long a call waits for money that other calls have only reserved. By default, it does not wait. */
   timeout?: Duration | undefined;
-  /** What happens to the reservation if this process dies during the call. Defaults to `'release'`. */
+  /**
+   * What happens to the reservation if this process dies during the call. By default, it is charged when the lease of the
+   * call's job expires, or else after an hour. `'charge'` charges it within 30 seconds, and `'release'` charges nothing.
+   */
   onExpiry?: 'release' | 'charge' | undefined;
 }
 
@@ -46,7 +49,7 @@ export function parseReserve(reserve: Amount): bigint {
   return amount;
 }
 
-/** Reserves money through a hold, which can wait for it and can be charged at expiry. */
+/** Reserves money through a hold, which can wait for it and has a short lease. */
 async function holdMoney(
   space: Space,
   need: Named<'budgets'> & { reserve: bigint },
@@ -90,22 +93,22 @@ export function budget(
 ): AnyFunction {
   checkName(name, 'budget');
   checkFunction(fn, 'budget');
-  const {
-    reserve,
-    cost,
-    timeout,
-    onExpiry = 'release',
-  } = checkOptions(options, ['reserve', 'cost', ...BUDGET_OPTIONS, 'timeout', 'onExpiry', 'signal'], 'budget');
+  const { reserve, cost, timeout, onExpiry } = checkOptions(
+    options,
+    ['reserve', 'cost', ...BUDGET_OPTIONS, 'timeout', 'onExpiry', 'signal'],
+    'budget',
+  );
   if (typeof reserve !== 'function') parseReserve(reserve);
   checkCallback(cost, 'cost');
-  if (onExpiry !== 'release' && onExpiry !== 'charge') {
+  if (onExpiry !== undefined && onExpiry !== 'release' && onExpiry !== 'charge') {
     throw new ConfigError(`onExpiry: must be 'release' or 'charge', not ${show(onExpiry)}`);
   }
   const waitMs = timeout === undefined ? undefined : timeoutMs(timeout);
-  const chargeOnExpiry = onExpiry === 'charge';
+  const chargeOnExpiry = onExpiry !== 'release';
   const settings = declaredBudget(home.space, options);
   noteDeclared(name, settings);
-  const usesHold = waitMs !== undefined || chargeOnExpiry;
+  checkAtServe(home.space, 'budgets', name, settings);
+  const usesHold = waitMs !== undefined || onExpiry === 'charge';
   return wrap(home, fn, {
     signal: options.signal,
     constant: typeof reserve !== 'function',
@@ -117,7 +120,8 @@ export function budget(
           const { id: scopeId } = await run.join(signal);
           const space = run.space.pin();
           const request = { scopeId, chargeOnExpiry, timeoutMs: waitMs, signal };
-          const reserveIn = (found: Budget): Promise<Charge> => reserveForCall(space, found, scopeId, amount, signal);
+          const reserveIn = (found: Budget): Promise<Charge> =>
+            reserveForCall(space, found, scopeId, amount, signal, chargeOnExpiry);
           checkBudgets(home, `budget '${name}'`, [await declare(space, 'budgets', name, settings, signal)]);
           try {
             if (usesHold) return bill(await holdMoney(space, { name, settings, reserve: amount }, request));
@@ -143,7 +147,7 @@ export function budget(
             };
             return holdStage(space, request, (hold) => bill(heldMoney(space, found, hold)));
           }
-          const expiry = await expiryFields(space, signal);
+          const expiry = await expiryFields(space, chargeOnExpiry, signal);
           return {
             request: { budget: { budgetId: found.id, amount: formatAmount(amount), ...expiry } },
             adopt: ({ budget }) => bill(new Charge(space, found, scopeId, [budget!.reservationId])),

@@ -19,6 +19,7 @@ import type { Wire } from '../transport/routes.js';
 import type { CallHooks } from './calls/hooks.js';
 import {
   alreadyDeclared,
+  checkAtServe,
   leaseSeconds,
   type LimitDeclaration,
   limitSettings,
@@ -145,6 +146,7 @@ export function limit(
     }
   }
   const settings = limitSettings(options);
+  checkAtServe(home.space, 'allowances', name, settings);
   const keyOf = perCallKey(options);
   const unitsOf = unitsOption(options.units, cost === undefined ? 1 : 0);
   const waitMs = timeoutMs(options.timeout, TIMEOUT_MS);
@@ -188,6 +190,7 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
   checkFunction(fn, 'slots');
   checkOptions(options, ['max', 'units', 'key', 'timeout', 'lease', 'signal'], 'slots');
   const settings = slotsSettings(options);
+  checkAtServe(home.space, 'permits', name, settings);
   const unitsOf = unitsOption(options.units);
   const keyOf = perCallKey(options);
   const wait = {

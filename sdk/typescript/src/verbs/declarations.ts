@@ -7,9 +7,16 @@
 
 import { checkCount, show } from '../arguments.js';
 import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
-import { AuthError, ConfigError, ConflictError } from '../errors.js';
+import { AuthError, ConfigError, ConflictError, NotFoundError } from '../errors.js';
 import type { QuotaMode } from '../handles/quotas.js';
-import { type Kind, putByName, type ResourceOf, type SettingsOf, withCurrent } from '../operations/lookup.js';
+import {
+  getByName,
+  type Kind,
+  putByName,
+  type ResourceOf,
+  type SettingsOf,
+  withCurrent,
+} from '../operations/lookup.js';
 import { update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import { compareSettings, IMMUTABLE } from './differences.js';
@@ -35,6 +42,9 @@ export interface SlotsDeclaration {
 type Declared<K extends Kind> = ResourceOf<K> & { replaced?: string[] };
 
 const MODES: readonly QuotaMode[] = ['FIXED', 'SLIDING', 'TOKEN_BUCKET'];
+
+/** The latest declaration of each limit by a client's verbs and meters. */
+const inCode = new WeakMap<Space, Map<string, { kind: Kind; name: string; settings: SettingsOf<Kind> }>>();
 
 export function limitSettings({ max, per, mode }: LimitDeclaration): SettingsOf<'allowances'> {
   if (max === undefined && per === undefined && mode === undefined) return {};
@@ -80,6 +90,25 @@ export function declare<K extends Kind>(
   signal?: AbortSignal,
 ): Promise<Declared<K>> {
   return space.cached([kind, name, settings], () => declareNow(space.pin(), kind, name, settings), signal);
+}
+
+/** Makes a worker of this client check a declaration before it takes a job. Sends no request. */
+export function checkAtServe<K extends Kind>(space: Space, kind: K, name: string, settings: SettingsOf<K>): void {
+  if (Object.values(settings).every((value) => value === undefined)) return;
+  inCode.getOrInsertComputed(space, () => new Map()).set(`${kind} ${name}`, { kind, name, settings });
+}
+
+/** Throws `ConflictError` if a limit in the client's code differs from the stored one. Creates nothing. */
+export async function checkDeclarations(space: Space, signal: AbortSignal): Promise<void> {
+  for (const { kind, name, settings } of [...(inCode.get(space)?.values() ?? [])]) {
+    if (alreadyDeclared(space, kind, name, settings) !== undefined) continue;
+    try {
+      await getByName(space, kind, name, signal);
+      await declare(space, kind, name, settings, signal);
+    } catch (error) {
+      if (!(error instanceof NotFoundError)) throw error;
+    }
+  }
 }
 
 /** Gives an agent's queue `AGENT_ATTEMPTS`, unless it has been given another number. */

@@ -22,7 +22,7 @@ export type ChildOptions = RunOptions & ChildIdentity;
 export type Origin =
   | { kind: 'name'; name?: string; deadlineMs?: number | undefined }
   | { kind: 'id'; id: string }
-  | ({ kind: 'child'; name: string | undefined; deadlineMs: number | undefined } & ChildFields);
+  | ({ kind: 'child'; name: string | undefined; deadlineMs: number | undefined; sharesCap?: true } & ChildFields);
 
 /** Validates the arguments of `run`. */
 export function runOrigin(given: unknown, options: RunOptions | undefined): Origin {
@@ -60,7 +60,14 @@ export async function openRun(space: Space, origin: Origin, parentId: string | u
   if (origin.kind === 'id') return readRun(space, origin.id);
   const deadline = origin.deadlineMs === undefined ? undefined : await space.timestampAfter(origin.deadlineMs);
   if (origin.kind === 'child') {
-    const body = { name: origin.name, parentId, deadline, key: origin.key, tags: origin.tags };
+    const body = {
+      name: origin.name,
+      parentId,
+      deadline,
+      key: origin.key,
+      tags: origin.tags,
+      sharesCap: origin.sharesCap,
+    };
     return space.call('POST /scopes', { body });
   }
   const { name = space.connection.config.run } = origin;

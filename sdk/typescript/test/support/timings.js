@@ -23,6 +23,7 @@ const QUIET = {
   orphanReplayMs: HANG_MS,
   chargeWaitMs: HANG_MS,
   runPollMs: HANG_MS,
+  storedLimitsMs: HANG_MS,
   cancellationPollMs: HANG_MS,
   slowRenewalMs: HANG_MS,
   // A round at the payload store has one try, and the next follows at once.

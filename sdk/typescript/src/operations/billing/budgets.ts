@@ -1,8 +1,8 @@
 /**
  * Reserves money from a budget, then charges or releases it.
  *
- * A reservation that is not settled expires after an hour, or with its job's lease, so that a dead process holds no
- * money. Work that takes longer is still charged. A cost that has no reservation left is charged directly.
+ * A reservation that is not settled expires after an hour, or with its job's lease, and is then charged or released.
+ * Work that takes longer replaces that with its cost. A cost that has no reservation left is charged directly.
  *
  * A settled reservation is deleted after 15 minutes, and an expired one after a day. If a request
  * may have been applied and its reservation is gone within that day, it was therefore settled, and is not charged again.
@@ -32,12 +32,13 @@ export function isSplit({ perRun, byTag }: Budget): boolean {
   return Boolean(perRun || byTag);
 }
 
-type Expiry = Pick<Wire<'BudgetStep'>, 'settleBy' | 'messageId'>;
+type Expiry = Pick<Wire<'BudgetStep'>, 'settleBy' | 'messageId' | 'onExpiry'>;
 
-/** Returns the request fields that end a call's reservation if this process dies. */
-export async function expiryFields(space: Space, signal: AbortSignal | undefined): Promise<Expiry> {
+/** Returns the request fields that charge or release a call's reservation if this process dies. */
+export async function expiryFields(space: Space, charge: boolean, signal: AbortSignal | undefined): Promise<Expiry> {
   const job = callingJob(space);
-  return { settleBy: await space.timestampAfter(SETTLE_MS, signal), messageId: job?.delivery.message.id };
+  const settleBy = await space.timestampAfter(SETTLE_MS, signal);
+  return { settleBy, messageId: job?.delivery.message.id, onExpiry: charge ? 'CHARGE' : undefined };
 }
 
 /** Reserves money for work in a run. Throws `BudgetExceededError` if the budget does not cover the amount. */
@@ -65,8 +66,9 @@ export async function reserveForCall(
   scopeId: string,
   amount: bigint,
   signal: AbortSignal | undefined,
+  chargeOnExpiry = true,
 ): Promise<Charge> {
-  const expiry = await expiryFields(space, signal);
+  const expiry = await expiryFields(space, chargeOnExpiry, signal);
   const { reservationId } = await reserve(space, budget, { scopeId, amount, ...expiry }, signal);
   return new Charge(space, budget, scopeId, [reservationId]);
 }
@@ -97,7 +99,18 @@ async function voidReservation(
   } catch (error) {
     if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
     debug('the reservation has already ended: %s', error.message);
+    if (error.details.state === 'SETTLED') await refundExpiry(space, budget, reservationId, transient);
     return error instanceof ConflictError;
+  }
+}
+
+/** Replaces the charge with nothing, if it was the reservation's expiry that settled it. */
+async function refundExpiry(space: Space, budget: Budget, reservationId: string, transient?: true): Promise<void> {
+  const body = { reservationId, workKey: `settle:${reservationId}`, transient, final: true, amount: '0' };
+  try {
+    await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });
+  } catch (error) {
+    if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
   }
 }
 
@@ -240,7 +253,7 @@ export class Charge implements Account {
     const settled = await send(space, 'settleReservation', { params: { budgetId: budget.id }, body, onDoubt });
     if (settled.unchargedMinor !== '0') {
       const loss = `${settled.uncharged} of a cost of ${formatAmount(amount)} was not charged.`;
-      space.session.warn(`budget '${budget.name}' is exhausted: ${loss}`);
+      space.session.warn(`budget '${budget.name}' has reached the largest total that it can store: ${loss}`);
     }
   }
 }

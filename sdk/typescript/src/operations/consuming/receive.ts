@@ -39,6 +39,8 @@ export interface Receive {
   build?: string | undefined;
   /** Whether to admit only declined jobs. */
   leftovers?: true | undefined;
+  /** Set if the money of an admission is charged when its worker dies. */
+  onExpiry?: 'CHARGE' | undefined;
   /** The queue's grace period. Without it, the client's applies. */
   outageGraceMs?: number | undefined;
   signal: AbortSignal | undefined;
@@ -110,7 +112,13 @@ async function poll(
 ): Promise<{ offers: Offer[]; sentAt: Instant }> {
   const { scopeId, mailboxId, admission, max, leaseSeconds, waitMs, includeDescendants, historyFormat } = request;
   const fields = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants, historyFormat };
-  const admit = { ...fields, mailboxId, build: request.build, leftovers: request.leftovers };
+  const admit = {
+    ...fields,
+    mailboxId,
+    build: request.build,
+    leftovers: request.leftovers,
+    onExpiry: request.onExpiry,
+  };
   const maxTasks = Math.min(max, ADMIT_MAX);
   const { status, body, sentAt } = await (!admission
     ? space.request('POST /mailboxes/{mailboxId}/recv', { params: { mailboxId }, body: fields, ...options })

@@ -11,6 +11,7 @@ import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { Session } from '../../session/session.js';
 import { currentRun, followsUse, outsideUse } from '../current-run.js';
+import { checkDeclarations } from '../declarations.js';
 import type { Address } from '../jobs.js';
 import type { Run } from '../runs.js';
 import { Attempt } from './attempt.js';
@@ -108,6 +109,7 @@ function serveQueue(
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
   let address: Address; // as of the last poll
   let hooksRun: Run | undefined; // which the worker of a hook polls instead of its own
+  let hasCheckedLimits = false;
   settings.served?.set(worker, undefined);
   const consumer = new Consumer(run.space, {
     ...settings,
@@ -116,6 +118,8 @@ function serveQueue(
     async receive(max, signal) {
       try {
         await loadTracing();
+        if (!hasCheckedLimits) await checkDeclarations(queue.run.space, signal); // a conflict would fail every job
+        hasCheckedLimits = true;
         await queue.hookOf?.queue.address(run, signal); // this declares the hook
         address = await queue.address(run, signal);
         if (queue.hookOf) hooksRun ??= queue.runOfJobs();
@@ -132,6 +136,7 @@ function serveQueue(
           build: queue.durable && build,
           leftovers: leftovers || undefined,
           historyFormat,
+          onExpiry: 'CHARGE',
           outageGraceMs,
           max,
           automatic: true,
