@@ -129,11 +129,11 @@ def test_a_429_is_free_and_pauses_other_workers(cluster, provider, limits, sync)
     assert post(other, provider.url, chat()).status_code == 200
 
 
-def test_a_meter_bypasses_the_limits_that_it_omits(cluster, provider):
+def test_a_meter_shares_the_pause_of_a_quota_that_it_omits(cluster, provider):
     provider.enqueue(status=429, retry_after="1200")
     post(cluster.meter(rpm=10), provider.url, chat())
-    assert post(cluster.meter(budget=None, timeout=0), provider.url, chat()).status_code == 200
-    assert cluster.money() == (0, 0)
+    with pytest.raises(runstate.TimeoutError, match="is in a cooldown"):
+        post(cluster.meter(budget=None, timeout=0), provider.url, chat())
 
 
 def test_a_cooldown_lasts_at_most_an_hour(cluster, provider, settlements):
@@ -352,13 +352,11 @@ def test_a_block_is_charged_what_it_reports(cluster):
         pass
 
 
-@pytest.mark.parametrize(
-    ("budgets", "bypassed"), [({"budget": "5"}, "llm"), ({"budgets": {"cap": {"limit": "5", "per": "run"}}}, "cap")]
-)
-def test_meter_that_bypasses_the_budget_of_another_warns_once(cluster, provider, caplog, budgets, bypassed):
+def test_meter_that_lacks_the_named_budget_of_another_warns_once(cluster, provider, caplog):
+    budgets = {"cap": {"limit": "5", "per": "run"}}
     free, intended = cluster.meter(budget=None), cluster.meter(budget=None, budgets={})
     post(free, provider.url, chat())
-    post(cluster.meter(**{"budget": None, "provider": "openai", **budgets}), provider.url, chat())
+    post(cluster.meter(budget=None, provider="openai", budgets=budgets), provider.url, chat())
     post(intended, provider.url, chat())
     post(Meter("local", runstate=cluster.rs), provider.url, chat("local-model"))
     free._account.bypass.due_at = 0  # a minute later
@@ -366,4 +364,4 @@ def test_meter_that_bypasses_the_budget_of_another_warns_once(cluster, provider,
     eventually(lambda: caplog.messages, what="the warning")
     post(free, provider.url, chat())
     (warning,) = caplog.messages
-    assert f"meter 'llm': its calls are neither limited by budget {bypassed!r}" in warning
+    assert "meter 'llm': its calls are neither limited by budget 'cap'" in warning

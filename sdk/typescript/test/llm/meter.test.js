@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf, use } from 'runstate-cluster-sdk';
+import { timings } from '../../dist/runtime/timings.js';
 import { operations } from '../support/proxy.js';
 import { aborted, deferred, eventually } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
@@ -381,22 +382,17 @@ describe('a meter without a budget', () => {
   const lookups = (proxy) => operations(proxy).filter((route) => route === 'PUT /budgets/by-name/llm').length;
   const warnings = ({ warnings }) => warnings.filter((each) => each.includes('neither limited by budget'));
 
-  it('warns once if a budget has its name, which it looks up at doubling intervals', async (t) => {
-    const { rs, server, proxy, post } = await start(t, { budget: undefined });
+  it('is charged to a budget of its name once its list of stored limits is old', async (t) => {
+    const { rs, server, proxy, post, balance } = await start(t, { budget: undefined });
     const { bigint } = process.hrtime;
     let skipped = 0n;
-    t.mock.method(process.hrtime, 'bigint', () => bigint() + skipped * 1_000_000_000n);
-    const callAfter = async (seconds) => {
-      skipped += seconds;
-      await (await post()).json();
-    };
-    for (const seconds of [0n, 0n, 61n, 61n]) await callAfter(seconds);
-    assert.deepEqual([lookups(proxy), warnings(server)], [2, []]);
+    t.mock.method(process.hrtime, 'bigint', () => bigint() + skipped * 1_000_000n);
+    for (let call = 0; call < 3; call++) await (await post()).json();
     await rs.setup({ budgets: { llm: 50 } });
-    await callAfter(61n);
-    await eventually(() => warnings(server).length === 1);
-    await callAfter(3600n);
-    assert.deepEqual([lookups(proxy), warnings(server).length], [3, 1]);
+    skipped += BigInt(timings.storedLimitsMs);
+    await (await post()).json();
+    const lists = operations(proxy).filter((route) => route === 'GET /limits/by-name/llm');
+    assert.deepEqual([lists.length, (await balance()).spent, warnings(server)], [2, COST, []]);
   });
 
   it('warns if other meters charge its model to a budget, unless its budgets are empty', async (t) => {
@@ -411,7 +407,7 @@ describe('a meter without a budget', () => {
     await call('local', 'free');
     await call('forgetful', 'paid');
     await eventually(() => warnings(server).length > 0);
-    assert.match(warnings(server).join(), /^runstate: meter 'forgetful': [^,]* budget 'cap' [^,]*, pass budgets: {}.$/);
+    assert.match(warnings(server).join(), /^runstate: meter 'forgetful': [^,]* budget 'cap' [^:]*, pass budgets: {}.$/);
   });
 
   it('makes no lookup if it charges that budget through budgets', async (t) => {
