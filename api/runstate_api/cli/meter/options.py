@@ -15,7 +15,7 @@ _PASSED_ON = ("provider", "reserve", "stopped_streams", "unmetered", "timeout")
 def meter_options(arguments: argparse.Namespace, space: SpaceReader) -> dict[str, Any]:
     """Return the arguments of `Meter`. Raises CommandError.
 
-    A meter bypasses any limit that it omits, so a command with `--name` gets all that exist under that name.
+    The limits that exist under `--name` are included, so that a command that has none can be refused.
     """
     if "" in (arguments.name, arguments.parent):  # probably an unset shell variable
         raise CommandError("--name and --run must not be empty", EXIT_USAGE)
