@@ -367,7 +367,7 @@ def test_a_handler_cannot_end_the_jobs_of_other_customers(client, name, verb):
         with use(request := request_of(client, "globex")):
             outcome_of(jobs, 1)
         eventually(lambda: client.scope(request.run_id()).status()["effective"] != "ACTIVE", what="the request to end")
-    assert (job.status().attempt, waiting.status().state) == (1, "pending")
+    assert (job.status().attempt, waiting.status().state) == (1, "waiting")
 
 
 @pytest.mark.parametrize("ending", ["idle", "request", "request and error"])

@@ -100,7 +100,7 @@ describe("a handler that ends its worker's run", () => {
       const job = await rs.queue('night', () => rs[verb]()).send(1);
       serve();
       await assert.rejects(job.result(), new RegExp(`failed to ${verb} run .* send the job under \`use\``));
-      assert.deepEqual([(await job.status()).attempt, (await waiting.status()).state], [1, 'pending']);
+      assert.deepEqual([(await job.status()).attempt, (await waiting.status()).state], [1, 'waiting']);
     });
   }
 
