@@ -70,7 +70,8 @@ export class Run {
         ? origin.kind === 'name' && origin.name !== undefined
         : parent.#owner.#isFromName && (used === undefined || used.#owner !== parent.#owner);
     const isKeyed = origin.kind === 'child' && origin.key !== undefined;
-    this.#origin = isKeyed && !this.#isFromName && callingJob(space) ? { ...origin, sharesCap: true } : origin;
+    const sharing = { ...origin, sharesCap: true };
+    this.#origin = isKeyed && !this.#isFromName && callingJob(space) ? sharing : origin;
     this.#parent = parent;
     this.#transientId = transientIdOf(origin, parent);
   }
