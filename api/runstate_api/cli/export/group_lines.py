@@ -8,8 +8,9 @@ A member that was retried is exported too, and the line of its latest generation
 generation is `resent`, the importer creates it by reopening the member. `byGroup` marks a task to cancel as its group
 would, so that it can be reopened.
 
-The task that owns a group has an `originId` even in its first generation, because the import changes its ID. A private
-group follows the public one of its name, and is private again if they have the same `ownerKey`.
+A task that owns a group, or that finds the jobs that it has sent by its ID, has an `originId` even in its first
+generation, because the import changes its ID. A private group follows the public one of its name, and is private again
+if they have the same `ownerKey`.
 
 A member that has been purged, or that joined from another run, is omitted. Its group stays open, so that the caller can
 add it again. If that group is finalized, it counts as unnamed. So does a group whose parent is the run of a group, and
@@ -33,7 +34,11 @@ from runstate_statemachine.primitives.groups.state import GROUPS, Group
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
+    CHILDREN,
     GROUP_FINALIZED,
+    POSTPONED_CHILD,
+    SUCCEEDED,
+    TASK_FINAL_STATES,
     TASKS_IN_RUN,
     UNSETTLED,
     Message,
@@ -157,10 +162,19 @@ class NamedGroups:
             id_ = task.retried_as
         return id_
 
+    def _needs_origin(self, task: Message) -> bool:
+        """Return whether a task owns a group, or may have to find the jobs that it has sent without a history."""
+        if task.task_id in self._owner_ids:
+            return True
+        if task.state == SUCCEEDED or task.history_id:
+            return False
+        states = (*UNSETTLED, POSTPONED_CHILD, *TASK_FINAL_STATES)
+        return any(self._tasks.count(CHILDREN, (task.family_id, state)) for state in states)
+
     def link(self, line: Line) -> Line:
-        """Add to a task's line its group or the members that it replaces, and its origin if it owns a group."""
-        if line["type"] == "task" and (task_id := task_id_of(line["id"])) in self._owner_ids:
-            line = {"originId": task_id} | line
+        """Add to a task's line its group or the members that it replaces, and its origin if its handler needs that."""
+        if line["type"] == "task" and self._needs_origin(self._tasks[line["id"]]):
+            line = {"originId": task_id_of(line["id"])} | line
         if line["type"] == "task" and line["scopeId"] in self.by_gate:
             return line | {"groupId": self.by_gate[line["scopeId"]].id}
         return line | without_none(retryOf=self.retried.get(line["id"]))

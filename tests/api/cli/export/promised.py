@@ -8,6 +8,7 @@ from collections import defaultdict
 from msgspec import UNSET, Raw, json, to_builtins
 from msgspec.structs import astuple, replace
 
+from runstate_api.cli.export.line_fields import space_records
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.primitives.budgets import state as budgets
@@ -200,7 +201,12 @@ class Promised:
         error = message.error if message.state == "DEAD" else None
         details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error, message.use_run
         owns_group = message.task and any(group.owner_id == message.task_id for group in self.gates.values())
-        retry = message.origin_id or (message.task_id if owns_group else None), message.retried_at_ms is UNSET
+        may_send_again = message.task and message.state != "SUCCEEDED" and not message.history_id
+        has_sent = may_send_again and any(one.parent_id == message.id for one in space_records(self.view, MESSAGES))
+        retry = (
+            message.origin_id or (message.task_id if owns_group or has_sent else None),
+            message.retried_at_ms is UNSET,
+        )
         trace = message.traceparent, message.tracestate
         return self.identity(message, run_id), *details, message.partition, message.per_partition, retry, trace
 
