@@ -190,7 +190,7 @@ async def converse(rs, build, done):
         return found[0]
 
     researchers = rs.agent("researchers", research, stream=True)
-    chats = rs.agent("chats", turn, stream=True, pause_after=0)
+    chats = rs.agent("chats", turn, key=str, stream=True, pause_after=0)
     job = await chats.asend("tides")
     if done:
         try:

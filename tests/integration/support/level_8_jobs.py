@@ -66,7 +66,7 @@ def define_bookings(rs, build, released=None):
     async def release(failure):
         released[failure.input] = [step.content.result for step in failure.steps]
 
-    bookings = rs.agent("bookings", book)
+    bookings = rs.agent("bookings", book, key=str)
     if released is not None:
         bookings.on_failure(release, undo=True)
     return bookings
@@ -113,7 +113,7 @@ def define_returns(rs, build, *, can_replay=True):
             raise KeyError("no such tool")
         return [await runstate.step(look_up)(order), await runstate.areceive("ok")]
 
-    return rs.agent("returns", take_back, attempts=1)
+    return rs.agent("returns", take_back, key=str, attempts=1)
 
 
 async def write_declined_job(variables):
@@ -191,7 +191,7 @@ def define_helpdesk(rs, build):
 
     clerks = rs.agent("clerks", advise, stream=True)
     stream = {"reasoning": True, "tools": True}
-    return rs.agent("helpdesk", help_with, stream=stream, pause_after=0, keep_history="1d"), clerks
+    return rs.agent("helpdesk", help_with, key=str, stream=stream, pause_after=0, keep_history="1d"), clerks
 
 
 async def find_clerk(clerks):
@@ -205,7 +205,7 @@ def define_tickets(rs):
     async def close(ticket):
         await runstate.step(asyncio.sleep)(0)
 
-    return rs.agent("tickets", close, keep_history="1d")
+    return rs.agent("tickets", close, key=str, keep_history="1d")
 
 
 async def write_helpdesk(rs):

@@ -35,6 +35,11 @@ TO_STREAMING = {
         "options.stream = options.durable; delete options.durable; return client[options.stream ? 'agent' : 'queue'](",
     ),
 }
+# By file of 0.6.0: a producer that finds a parked job by its input, and its form after the changelog's upgrade step.
+UPGRADED_PRODUCERS = {
+    "builds.py": ("client.agent(name, **OPTIONS).send(", 'client.agent(name, **OPTIONS, ttl="365d").send('),
+    "builds.mjs": ("client.agent(name, OPTIONS).send(", "client.agent(name, { ...OPTIONS, ttl: '365d' }).send("),
+}
 
 
 @pytest.fixture(params=archives.WORKERS)
@@ -48,7 +53,16 @@ def extract(version, worker, folder):
     """Unpack an archive, and return what it has stored about a worker."""
     with zipfile.ZipFile(archives.releases()[version]) as archive:
         archive.extractall(folder)
+    if version == "0.6.0":
+        edit(folder, UPGRADED_PRODUCERS)
     return json.loads((folder / f"{worker}.json").read_text())
+
+
+def edit(folder, edits):
+    """Replace one text in each of some files."""
+    for name, (old, new) in edits.items():
+        before, after = (folder / name).read_text().split(old)
+        (folder / name).write_text(before + new + after)
 
 
 @pytest.mark.parametrize("version", ARCHIVES)
@@ -67,9 +81,7 @@ def test_resumes_the_jobs_of_a_release_after_an_import(version, worker, tmp_path
 @pytest.mark.slow
 def test_resumes_the_jobs_of_a_release_after_their_queues_get_streams(worker, tmp_path):
     stored = extract("0.4.0", worker, tmp_path)
-    for name, (plain, streaming) in TO_STREAMING.items():
-        before, after = (tmp_path / name).read_text().split(plain)
-        (tmp_path / name).write_text(before + streaming + after)
+    edit(tmp_path, TO_STREAMING)
     archives.check(stored, archives.resume(tmp_path, worker, stored))
 
 

@@ -182,3 +182,17 @@ def test_anything_but_a_client_of_the_same_space_is_refused(client, queue):
             queue.job(MISSING, within=within)
     with pytest.raises(ConfigError, match="another space"):
         queue.job(MISSING, within=client.with_space("spc_other"))
+
+
+def test_use_limits_a_handle_unless_within_or_a_handler_decides(client, name, queue):
+    acme = client.child(key="acme")
+    own = send(queue, acme)
+    foreign = send(queue, client.child(key="globex"))
+    reader = client.queue(f"{name}-reader", lambda id: queue.job(id).status().id)
+    with serving(client), use(acme):
+        assert queue.job(own.id).status().id == own.id
+        with pytest.raises(NotFoundError, match="defaults to the run of `use`"):
+            queue.job(foreign.id).status()
+        assert is_found(queue, foreign, client.run(name))
+        assert reader.send(foreign.id).result(HANG_SECONDS) == foreign.id
+    assert queue.job(foreign.id).status().id == foreign.id

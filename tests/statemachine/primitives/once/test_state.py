@@ -295,3 +295,13 @@ def test_result_expires_for_readers_of_an_idle_cluster(driver):
         replica.read_wall_ms = lambda: driver.wall_ms + 2_000
     assert shortcut() is None
     assert driver.ask("once.get", **key)["state"] == "OPEN"
+
+
+def test_holders_share_a_work_id_until_there_is_a_result(driver: Driver, run: str) -> None:
+    first = acquire(driver, run)
+    driver.do("once.fail", key=KEY, scope_id=run, token=first["token"], error="a bug", max_attempts=1)
+    driver.do("once.forget", key=KEY, scope_id=run)
+    second = acquire(driver, run, "bob")
+    complete(driver, run, second["token"])
+    driver.do("once.forget", key=KEY, scope_id=run)
+    assert first["workId"] == second["workId"] != acquire(driver, run)["workId"]

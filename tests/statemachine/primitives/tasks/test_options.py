@@ -158,3 +158,20 @@ def test_a_retry_counts_as_redelivered(driver):
     jobs = Jobs(driver)
     driver.do("tasks.retry", task_id=jobs.fail("k"))
     assert jobs.admit()["redelivered"] is True
+
+
+def test_a_key_with_another_input_hash_is_a_conflict_also_after_the_input_is_gone(driver):
+    jobs = Jobs(driver)
+    task = jobs.submit("k", input="yes", input_hash="a")
+    end(jobs, "messages.complete", jobs.admit())
+    assert jobs.submit("k", input_hash="a") == jobs.submit("k") == task
+    refused = driver.do("tasks.submit", scope_id=jobs.run, mailbox_id=jobs.queue, task_key="k", input_hash="b")
+    assert refused.status == 409
+    assert jobs.submit("unhashed") == jobs.submit("unhashed", input_hash="a")
+
+
+def test_a_submission_learns_that_it_has_created_the_task_before(driver):
+    jobs = Jobs(driver)
+    where = {"scope_id": jobs.run, "mailbox_id": jobs.queue, "task_key": "k"}
+    responses = [driver.do("tasks.submit", **where, submission_id=each) for each in ("one", "one", "two", None)]
+    assert ["sameSubmission" in each.body for each in responses] == [False, True, False, False]

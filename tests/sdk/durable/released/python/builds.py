@@ -39,8 +39,8 @@ def serve(own):
 
 
 def send(name):
-    """Both workers get the same job, because its input is the same."""
-    return client.agent(name, **OPTIONS).send("the bed")
+    """Both workers get the same job, because its key is the same."""
+    return client.agent(name, **OPTIONS).send("the bed", key="order-17")
 
 
 async def old_return(order):

@@ -25,8 +25,8 @@ function deploy(build, name, handler, { leftovers = false, ...options } = {}) {
   return own;
 }
 
-/** Both workers get the same job, because its input is the same. */
-const send = (name) => client.agent(name, OPTIONS).send('the bed');
+/** Both workers get the same job, because its key is the same. */
+const send = (name) => client.agent(name, OPTIONS).send('the bed', { key: 'order-17' });
 
 async function oldReturn(order) {
   return [await act(`look up ${order}`), await ask(`Take back ${order}?`), await act(`take back ${order}`)];
