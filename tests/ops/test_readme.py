@@ -20,7 +20,7 @@ def test_swarm_makes_each_call_once_and_is_charged_its_bill_although_every_job_i
     with AgentProvider() as provider:
         environ = reader({"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
         notes = ["researchers: Notes on: … for “What causes tides?”"] * len(TOPICS)
-        printed = "\n".join([*notes, "leads: A mock report on “What causes tides?”.", "Publish? [y/n] published"])
+        printed = "\n".join([*notes, "A mock report on “What causes tides?”.", "Publish? [y/n] published"])
         start = replace(start, text=f"echo y | {start.text}", printed=printed)
         run([start, Block("sh", SPENDING)], environ, tmp_path, warns=[MOCK_HOST, LOCAL_CLUSTER])
     (spent,) = json.loads((tmp_path / "spending.json").read_text())

@@ -37,12 +37,11 @@ def post(customer: str, chat: str, id: str, text: str) -> str:
     if job_id is not None:
         return job_id
     message = {"chat": chat, "number": number, "text": text}
-    with suppress(runstate.NotFoundError):  # the previous turn has been deleted
-        if (last := db.last_job(chat)) and offer(answer.job(last, within=customer_run(customer)), message):
-            job_id = last
-    if job_id is None:
-        with runstate.use(customer_run(customer).child("chat", key=chat)):
-            job_id = answer.send(message).id
+    with runstate.use(customer_run(customer).child("chat", key=chat)):
+        with suppress(runstate.NotFoundError):  # the previous turn has been deleted
+            if (last := db.last_job(chat)) and offer(answer.job(last), message):
+                job_id = last
+        job_id = job_id or answer.send(message, key=id).id
     db.set_job(number, job_id)
     return job_id
 

@@ -54,7 +54,7 @@ async def submit(
     if not (turn and await offer(turn, message)):
         request = chat_run(customer, message.chat).child("research", key=f"{customer}/{id}")
         with runstate.use(request):
-            job = await research.asend(message)
+            job = await research.asend(message, key=id)
         turn = store.Turn(await request.arun_id(), job.id)
     store.set_turn(message, turn)
 

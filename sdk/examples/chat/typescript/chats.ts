@@ -34,12 +34,11 @@ export async function post(customer: string, chat: string, id: string, text: str
   const [number, known] = await db.add(chat, id, text);
   if (known) return known;
   const message = { chat, number, text };
-  let jobId = await db.lastJob(chat);
-  const last = jobId && answer.job(jobId, { within: customerRun(customer) }); // it may have been deleted
-  if (!(jobId && last && (await offer(last, message).catch(ignore(NotFoundError))))) {
-    const run = customerRun(customer).child('chat', { key: chat });
-    jobId = (await runstate.use(run, () => answer.send(message))).id;
-  }
+  const last = await db.lastJob(chat); // it may have been deleted
+  const jobId = await runstate.use(customerRun(customer).child('chat', { key: chat }), async () => {
+    if (last && (await offer(answer.job(last), message).catch(ignore(NotFoundError)))) return last;
+    return (await answer.send(message, { key: id })).id;
+  });
   await db.setJob(number, jobId);
   return jobId;
 }
