@@ -48,7 +48,7 @@ export class Summary {
 
   /** Reads a whole response, or the next event of a stream. */
   add(event: Json): void {
-    READERS[this.#api](this, event);
+    READERS[this.#api]?.(this, event);
   }
 
   /** Returns the field `summary` of a record, unless the response has neither text nor a tool call. */
@@ -228,7 +228,8 @@ function readEmbeddings(summary: Summary, event: Json): void {
   if (count > 0) summary.addText(count === 1 ? '1 embedding' : `${count} embeddings`);
 }
 
-const READERS: Record<Api, (summary: Summary, event: Json) => void> = {
+/** A durable job does not record images and audio. */
+const READERS: Partial<Record<Api, (summary: Summary, event: Json) => void>> = {
   chat: readChat,
   responses: readResponses,
   embeddings: readEmbeddings,
