@@ -56,6 +56,21 @@ def test_langgraph_config_and_state_stay_in_the_key_until_ignored() -> None:
     assert shared.forget("acme")
 
 
+def test_langgraph_tool_runtime_adds_the_programs_settings_to_the_key() -> None:
+    from langgraph.prebuilt import ToolRuntime
+
+    @runstate.once
+    def with_runtime(company: str, runtime: ToolRuntime) -> str:
+        return f"{runtime.config['configurable']['user']} {runtime.tool_call_id}"
+
+    calls = [("1", "ann"), ("2", "bob"), ("3", "ann")]
+    assert [call_tool(with_runtime, id, configurable={"user": user}) for id, user in calls] == [
+        "ann 1",
+        "bob 2",
+        "ann 1",
+    ]
+
+
 def test_langgraph_interrupts_use_no_attempt() -> None:
     from langgraph.checkpoint.memory import InMemorySaver
     from langgraph.graph import START, StateGraph
@@ -112,7 +127,7 @@ def test_the_tenant_recipe_keeps_tenants_apart(load) -> None:
         assert f"from tenant {tenant} " in agent.run_sync("Go", deps=tenant).output
 
 
-def test_warns_about_the_data_in_each_frameworks_context(load, loop) -> None:
+def test_the_data_in_each_frameworks_context_is_in_the_key(load, loop) -> None:
     import pydantic_ai
     from agents import Agent, RunContextWrapper, Runner, function_tool
     from langgraph.graph import START, StateGraph
@@ -132,9 +147,9 @@ def test_warns_about_the_data_in_each_frameworks_context(load, loop) -> None:
         return {"user": runtime.context}
 
     agent = Agent(name="analyst", model=load("OpenAI Agents SDK").model, tools=[first])
-    with pytest.warns(UserWarning, match=r"different ctx\.context"):
-        assert loop.run_until_complete(Runner.run(agent, "Go", context="ann")).final_output == "ann"
-    with pytest.warns(UserWarning, match=r"different ctx\.deps"):
-        pydantic_ai.Agent(pydantic_model(), tools=[second], deps_type=str).run_sync("Go", deps="ann")
-    with pytest.warns(UserWarning, match=r"different runtime\.context"):
-        StateGraph(dict).add_node(third).add_edge(START, "third").compile().invoke({}, context="ann")
+    clerk = pydantic_ai.Agent(pydantic_model(), tools=[second], deps_type=str)
+    graph = StateGraph(dict).add_node(third).add_edge(START, "third").compile()
+    for user in ("ann", "bob"):
+        assert loop.run_until_complete(Runner.run(agent, "Go", context=user)).final_output == user
+        assert user in clerk.run_sync("Go", deps=user).output
+        assert graph.invoke({}, context=user) == {"user": user}

@@ -24,7 +24,7 @@ _MAIN = ("__main__", "__mp_main__")
 _NAMESPACE_DEPTH = 3  # directories without __init__.py that an import may put before a module's name
 _STATE_DEPTH = 3
 _STATE_ITEMS = 32  # per container, so that wrapping a closure over a large data set stays cheap
-_SCALARS = (str, bytes, numbers.Number, enum.Enum, PurePath, UUID, date, type(None))
+SCALARS = (str, bytes, numbers.Number, enum.Enum, PurePath, UUID, date, type(None))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,8 +33,8 @@ class Definition:
 
     name: module and qualified name; for a bound method, also the class of its receiver.
     imports: the name under which the module was imported, then other names under which it could be.
-    directory, code, state: its location, a summary of its body, and the values it captures. These may differ between
-    callers that are meant to share, so they only ever cause a warning.
+    directory, code, state: its location, and summaries of its body and of its defaults and captured values. An edit
+    or another checkout can change these, so none of them alone means different work.
     """
 
     name: str
@@ -46,7 +46,7 @@ class Definition:
 
 def define(function: Callable[..., Any]) -> Definition:
     """Describe a function, looking through decorators, partials and bound methods."""
-    inner, receivers, bound = _unwrap(function)
+    inner, receivers, bound = unwrap(function)
     named = inner if hasattr(inner, "__qualname__") else type(inner)
     if named is not inner:
         receivers.append(inner)
@@ -90,7 +90,7 @@ def record_fields(value: Any) -> dict[str, Any] | None:
     return {name: getattr(value, name, None) for name in names}
 
 
-def _unwrap(function: Any) -> tuple[Any, list[Any], list[Any]]:
+def unwrap(function: Any) -> tuple[Any, list[Any], list[Any]]:
     """Return the innermost callable, the objects it is bound to, and the arguments that partials supply."""
     receivers, bound = [], []
     while True:
@@ -153,7 +153,7 @@ def _read_code(code: CodeType) -> tuple[str, frozenset[object]]:
 def _state(value: Any, changed: frozenset[object], depth: int = 0) -> object:
     """Summarize the plain data in a captured value. Connections, locks and the like count only by their class."""
     kind = type(value)  # not isinstance, which would evaluate a lazy proxy
-    if issubclass(kind, _SCALARS):
+    if issubclass(kind, SCALARS):
         return value
     if issubclass(kind, (type, FunctionType)):
         return full_name(value)
@@ -163,12 +163,12 @@ def _state(value: Any, changed: frozenset[object], depth: int = 0) -> object:
         return [len(value), *(_state(item, changed, depth + 1) for item in islice(value, _STATE_ITEMS))]
     if issubclass(kind, (set, frozenset)) and len(value) <= _STATE_ITEMS:
         return sorted(repr(_state(item, changed, depth + 1)) for item in list(value))
-    fields = value if issubclass(kind, dict) else _attributes(value, depth)
+    fields = value if issubclass(kind, dict) else attributes(value, depth)
     items = [item for item in list(islice(fields.items(), _STATE_ITEMS)) if item[0] not in changed]
     return [kind.__name__, *sorted(repr([_state(part, changed, depth + 1) for part in item]) for item in items)]
 
 
-def _attributes(value: Any, depth: int) -> Mapping[str, Any]:
+def attributes(value: Any, depth: int = 0) -> Mapping[str, Any]:
     """Return the attributes of a directly captured object, or of a dataclass or model at any depth."""
     kind = type(value)
     if dataclasses.is_dataclass(kind) or hasattr(kind, "model_fields"):

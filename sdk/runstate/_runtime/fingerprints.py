@@ -64,15 +64,14 @@ class Fingerprint(NamedTuple):
         ours, theirs = self.imports.split(","), other.imports.split(",")
         return self.function == other.function and (ours[0] in theirs or theirs[0] in ours)
 
-    def describe_ambiguity(self, other: Fingerprint) -> str | None:
-        """Describe a matching call that may be different work nevertheless, or return None."""
-        if not self.function or not other.function:
-            return None
-        if self.code == other.code and self.state.partition(",")[0] != other.state.partition(",")[0]:
-            return "the same closure or method bound to other values, as under a decorator without functools.wraps"
-        if self.code != other.code and self.directory != other.directory:
-            return "a function with a different body, in a file of the same name in another directory"
-        return None
+    def has_other_state(self, other: Fingerprint) -> bool:
+        """Return whether a matching call has the same body, but other defaults or another class of `self`."""
+        is_same_body = bool(self.function and other.function) and self.code == other.code
+        return is_same_body and self.state.partition(",")[0] != other.state.partition(",")[0]
+
+    def is_namesake(self, other: Fingerprint) -> bool:
+        """Return whether a matching call has a different body, in a file of the same name in another directory."""
+        return bool(self.function and other.function) and self.code != other.code and self.directory != other.directory
 
     def is_copy(self, other: Fingerprint) -> bool:
         """Return whether a call that does not match looks like the same function, copied or moved to another module."""
@@ -80,8 +79,13 @@ class Fingerprint(NamedTuple):
 
     def own_key(self, key: str) -> str:
         """Return the key for this call when `key` belongs to different work."""
-        suffix = "#" + _digest([key, self.call, self.function, self.imports.partition(",")[0]], 32)
-        return key[: _KEY_CHARACTERS - len(suffix)] + suffix
+        return extend_key(key, self.call, self.function, self.imports.partition(",")[0])
+
+
+def extend_key(key: str, *digests: str) -> str:
+    """Return a key that also depends on `digests`."""
+    suffix = "#" + _digest([key, *digests], 32)
+    return key[: _KEY_CHARACTERS - len(suffix)] + suffix
 
 
 def fingerprint(

@@ -82,7 +82,7 @@ def test_different_arguments_do_not_share_a_result(wrap):
 def test_equal_arguments_share_a_result(one, other):
     assert shares(identify(one), identify(other))
     assert shares(identify(one, named=True), identify(other))
-    assert identify(one)[1].describe_ambiguity(identify(other)[1]) is None
+    assert not identify(one)[1].has_other_state(identify(other)[1])
 
 
 def test_a_result_stored_without_the_digests_of_typed_values_is_still_found():

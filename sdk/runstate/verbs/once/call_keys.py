@@ -7,12 +7,17 @@ import warnings
 from collections.abc import Callable, Collection
 from typing import Any
 
+from runstate._operations.job_context import JOB
 from runstate._runtime.definitions import define
-from runstate._runtime.fingerprints import Fingerprint, fingerprint
+from runstate._runtime.fingerprints import Fingerprint, extend_key, fingerprint
+from runstate._runtime.plain_data import DataReader, digest_captured
 from runstate._values.signatures import as_written, read_signature
 from runstate.errors import ConfigError
 from runstate.keys import check_name, work_key
 from runstate.verbs.once import frameworks
+
+_OTHER_STATE = "the same function, bound to another class or to other values"
+_NAMESAKE = "a function with a different body, in a file of the same name in another directory"
 
 
 class KeyMaker:
@@ -37,6 +42,7 @@ class KeyMaker:
         self._signature = read_signature(function) if ignore else _signature(function)
         self._parameters = {} if self._signature is None else dict(self._signature.parameters)
         self._definition = None if name else define(function)
+        self._captured = "" if name or verb == "step" else digest_captured(function)
         self._is_method = next(iter(self._parameters), "") in ("self", "cls")
         self._ignored = self._check_ignored(ignore, verb)
 
@@ -60,7 +66,7 @@ class KeyMaker:
         """Return the key of a call. Raises ConfigError."""
         if self._custom is not None:
             shared_key = work_key(self.name, args, self._custom, kwargs)
-            return CallKey(self.name, shared_key, fingerprint(self.name, self._definition, (), {}, self._class(args)))
+            return self._call_key(shared_key, (), {}, self._class(args))
         return self._key_without(self._ignored, args, kwargs)
 
     @property
@@ -99,21 +105,47 @@ class KeyMaker:
         try:
             shared_key = work_key(self.name, kept_args, None, kept_kwargs)
         except Exception:
-            # Some contexts are plain data, and have stored results under keys that include them. So a context is left
-            # out only if the call has no key otherwise.
+            # Some contexts are plain data, and have stored results under keys that include them. So a context is
+            # replaced only if the call has no key otherwise.
             if not (contexts := self._find_contexts(omitted, args, kwargs)):
                 raise
         else:
-            if any(map(frameworks.is_mcp_context, (*kept_args, *kept_kwargs.values()))):
-                warnings.warn(
-                    f"once: {self.name!r} shares its result between all clients of its MCP server. If the result "
-                    "depends on the client, pass key=. Otherwise leave the context out with ignore=.",
-                    stacklevel=1,  # the caller is the framework
-                )
             receiver = self._class(args) if omitted and next(iter(self._parameters)) in omitted else None
-            call = fingerprint(self.name, self._definition, kept_args, kept_kwargs, receiver)
-            return CallKey(self.name, shared_key, call)
-        return self._key_without(omitted | contexts, args, kwargs)
+            key = self._call_key(shared_key, kept_args, kept_kwargs, receiver)
+            if any(map(frameworks.is_mcp_context, (*kept_args, *kept_kwargs.values()))) and not _keeps_old_keys():
+                key.omission = "the client in its MCP context"
+            return key
+        if _keeps_old_keys():
+            return self._key_without(omitted.union(contexts), args, kwargs)
+        return self._key_with_data(contexts, omitted, args, kwargs)
+
+    def _key_with_data(
+        self, contexts: dict[str, Any], omitted: frozenset[str], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> CallKey:
+        """Return the key that the call would have with the plain data of each context in its place."""
+        replaced: dict[int, object] = {}
+        omission = None
+        for name, context in contexts.items():
+            data = frameworks.data_of(context)
+            reader = DataReader()
+            if digest := reader.digest(data):
+                is_argument = reader.opaque is None and not reader.has_private and frameworks.has_key(data)
+                replaced[id(context)] = data if is_argument else digest  # so that `forget` can take the data
+            else:
+                omitted |= {name}
+            if reader.opaque is not None:
+                omission = f"the {reader.opaque.__name__} in its context {name!r}"
+        args = tuple(replaced.get(id(each), each) for each in args)
+        key = self._key_without(omitted, args, {name: replaced.get(id(each), each) for name, each in kwargs.items()})
+        key.omission = omission or key.omission
+        return key
+
+    def _call_key(self, text: str, args: tuple[Any, ...], kwargs: dict[str, Any], receiver: type | None) -> CallKey:
+        is_old = _keeps_old_keys()
+        if self._captured and not is_old:
+            text = extend_key(text, self._captured)
+        call = fingerprint(self.name, self._definition, args, kwargs, receiver)
+        return CallKey(self.name, text, call, shares_states=is_old or receiver is not None)
 
     def _class(self, args: tuple[Any, ...]) -> type | None:
         """Return the class on which a method was called."""
@@ -121,19 +153,11 @@ class KeyMaker:
             return None
         return args[0] if isinstance(args[0], type) else type(args[0])
 
-    def _find_contexts(self, omitted: frozenset[str], args: tuple[Any, ...], kwargs: dict[str, Any]) -> set[str]:
-        """Return the other parameters that hold a framework's context. Warn if it may identify a tenant."""
+    def _find_contexts(self, omitted: frozenset[str], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return the other arguments that are a framework's context, by name."""
         positional = [name for name, each in self._parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
         named = {**dict(zip(positional, args, strict=False)), **kwargs} if self._parameters else {}
-        contexts = {name for name in named if name not in omitted and frameworks.is_context(named[name])}
-        for name in contexts:
-            if attribute := frameworks.data_attribute(named[name]):
-                warnings.warn(
-                    f"once: {self.name!r} shares its result between calls with different {name}.{attribute}. If the "
-                    f"result depends on it, as on a user or tenant, pass key=. Otherwise pass ignore=[{name!r}].",
-                    stacklevel=1,  # the caller is the framework
-                )
-        return contexts
+        return {name: each for name, each in named.items() if name not in omitted and frameworks.is_context(each)}
 
     def key_to_forget(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
         """Like `key`, but raise ConfigError for arguments that no call can have, which would forget nothing.
@@ -167,12 +191,16 @@ class CallKey:
     Attributes:
         text: The key to send.
         fingerprint: The fingerprint to send: this call's, or a stored one that matches it.
+        omission: Describes something that may identify a customer, and that the key cannot cover. Otherwise None.
     """
 
-    def __init__(self, name: str, text: str, call: Fingerprint) -> None:
+    def __init__(self, name: str, text: str, call: Fingerprint, *, shares_states: bool) -> None:
+        """`shares_states` says whether to accept the result of the same body with other defaults or another class."""
         self.text = text
         self.fingerprint = call.text
+        self.omission: str | None = None
         self._name = name
+        self._shares_states = shares_states
         self._call = call
 
     def resolve(self, stored: str) -> None:
@@ -187,13 +215,24 @@ class CallKey:
                     stacklevel=1,
                 )
             return
+        has_other_state = self._call.has_other_state(other)
+        if has_other_state and not self._shares_states:
+            self.text = extend_key(self.text, self._call.state)
+            self.fingerprint = self._call.text
+            return
         self.fingerprint = stored
-        if doubt := self._call.describe_ambiguity(other):
+        if has_other_state or self._call.is_namesake(other):
+            doubt = _OTHER_STATE if has_other_state else _NAMESAKE
             warnings.warn(
                 f"once: {self._name!r} shares its result with {doubt}. If they do different work, give each its own "
                 f"name=. If they are meant to share, pass name={self._name!r}.",
                 stacklevel=1,  # the caller's frames are in another thread
             )
+
+
+def _keeps_old_keys() -> bool:
+    """Return whether the caller's job has begun with keys that omit contexts and captured values."""
+    return (job := JOB.get()) is not None and job.origin.keys_once_by_arguments
 
 
 def _is_default(value: object, default: object) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, Protocol, overload
 
 from runstate._operations.billing.refusals import quotes_refused_key, refusals_under
-from runstate._operations.consuming.verdicts import classify
+from runstate._operations.consuming.verdicts import classify, mark_final
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings import tools
 from runstate._operations.job_context import JOB
@@ -30,6 +30,7 @@ from runstate._values import payloads
 from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
     ConfigError,
+    NonRetryableError,
     OnceFailedError,
     RecordedFailure,
     ResultTooLargeError,
@@ -183,6 +184,18 @@ class _OnceHooks(StackableHooks):
     async def _prepare(self, space: Space) -> None:
         self._info = await self._run.join()
         self._space = space
+        if self._key.omission is not None and self._info.key is None:
+            self._refuse_omission()
+
+    def _refuse_omission(self) -> NoReturn:
+        message = (
+            f"once {self._settings.name!r} was refused, because its key cannot cover {self._key.omission}, so one "
+            "customer could get another's result. Pass key= with everything that the result depends on, or name the "
+            "context's parameter in ignore=. Or give each customer a run with a key."
+        )
+        if self._routine is not None:  # a framework would pass the error of a tool only to the model
+            self._routine.execution.end.stop(NonRetryableError(message))
+        raise mark_final(ConfigError(message))
 
     @property
     def _target(self) -> dict[str, Any]:

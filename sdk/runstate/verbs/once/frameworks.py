@@ -10,11 +10,12 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from runstate._runtime.definitions import record_fields
 from runstate.keys import canonical_json
 
 
 class Data(NamedTuple):
-    """A part of a context through which a tool can change its agent's run.
+    """A part of a context that holds the application's data, or through which a tool can change its agent's run.
 
     Attributes:
         path: The attributes that lead to it, or nothing if it is the context itself.
@@ -51,17 +52,33 @@ def _values(mapping: Mapping[str, object]) -> object:
     return list(mapping.values())
 
 
-# Each class, with the attribute that holds the application's own data, if it has one.
-_CONTEXTS = {
-    ("agents", "RunContextWrapper"): "context",
-    ("agents", "ToolContext"): "context",
-    ("pydantic_ai", "RunContext"): "deps",
-    ("google", "ReadonlyContext"): "state",  # the base of ADK's ToolContext
-    ("langgraph", "Runtime"): "context",
-    ("langgraph", "ToolRuntime"): "context",
-    ("langgraph", "BaseStore"): "",
-    ("langchain_core", "BaseCallbackManager"): "",
-    ("langchain_core", "BaseRunManager"): "",
+def _graph_state(state: object) -> object:
+    """Leave out what LangGraph's agents write at every turn."""
+    if not isinstance(state, dict) and (state := record_fields(state)) is None:
+        return None
+    return {name: each for name, each in state.items() if name not in ("messages", "remaining_steps", "is_last_step")}
+
+
+def _graph_settings(config: Mapping[str, Any] | None) -> object:
+    settings = (config or {}).get("configurable", {})
+    return {name: each for name, each in settings.items() if not name.startswith(("__", "checkpoint_"))}
+
+
+def _session_state(state: Any) -> object:
+    return state.to_dict() if hasattr(state, "to_dict") else dict(state)
+
+
+# Each class, with the parts that hold the application's own data. A tool can write to the first.
+_CONTEXTS: dict[tuple[str, str], tuple[Data, ...]] = {
+    ("agents", "RunContextWrapper"): (Data("context"),),
+    ("agents", "ToolContext"): (Data("context"),),
+    ("pydantic_ai", "RunContext"): (Data("deps"),),
+    ("google", "ReadonlyContext"): (Data("state", _session_state), Data("user_id")),  # the base of ADK's ToolContext
+    ("langgraph", "Runtime"): (Data("context"),),
+    ("langgraph", "ToolRuntime"): (Data("context"), Data("state", _graph_state), Data("config", _graph_settings)),
+    ("langgraph", "BaseStore"): (),
+    ("langchain_core", "BaseCallbackManager"): (),
+    ("langchain_core", "BaseRunManager"): (),
 }
 _CONFIG = ("langchain_core", "RunnableConfig")
 # Only `step` leaves these out. Under `once`, that would share a result between the users whom they identify.
@@ -85,7 +102,7 @@ _MCP_CONTEXTS = {
 }
 # What a tool may write to. ADK collects the changes of each call in `actions`.
 _WRITABLE = {
-    **{kind: (Data(name),) for kind, name in _CONTEXTS.items() if name},
+    **{kind: parts[:1] for kind, parts in _CONTEXTS.items() if parts},
     **_STEP_CONTEXTS,
     **_MCP_CONTEXTS,
     ("pydantic_ai", "RunContext"): (Data("deps"), Data("usage.requests")),
@@ -116,14 +133,14 @@ def is_context(value: object) -> bool:
 def is_step_context(value: object) -> bool:
     """Return whether an argument is a framework's context, and so does not identify the call of a step."""
     # One that is plain data has always been part of the key, and jobs in progress have recorded it so.
-    return is_context(value) or (any(each in _STEP_CONTEXTS for each in _classes(value)) and not _has_key(value))
+    return is_context(value) or (any(each in _STEP_CONTEXTS for each in _classes(value)) and not has_key(value))
 
 
 def is_mcp_context(value: object) -> bool:
     return any(each in _MCP_CONTEXTS for each in _classes(value))
 
 
-def _has_key(value: object) -> bool:
+def has_key(value: object) -> bool:
     try:
         canonical_json(value)
     except Exception:  # also from the `model_dump` of a framework's class
@@ -131,10 +148,12 @@ def _has_key(value: object) -> bool:
     return True
 
 
-def data_attribute(context: object) -> str | None:
-    """Return the name of the attribute in which a context carries the application's data, or None if it has none."""
-    names = (_CONTEXTS.get(each) for each in _classes(context))
-    return next((name for name in names if name and getattr(context, name, None) is not None), None)
+def data_of(context: object) -> object:
+    """Return the application's data in a context: its only part that has any, several parts by name, or None."""
+    parts = next((_CONTEXTS[each] for each in _classes(context) if each in _CONTEXTS), ())
+    values = {part.path: part.read(context) for part in parts if hasattr(context, part.path)}
+    found = {name: each for name, each in values.items() if each is not None and not (type(each) is dict and not each)}
+    return found if len(found) > 1 else next(iter(found.values()), None)
 
 
 def writable(value: object) -> tuple[Data, ...]:

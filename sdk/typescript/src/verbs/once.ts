@@ -8,7 +8,7 @@
 import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
 import { mayHaveApplied } from '../codes.js';
 import type { Duration } from '../durations.js';
-import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
+import { ConfigError, LeaseLostError, NonRetryableError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
@@ -16,6 +16,7 @@ import { quotesRefusedKey } from '../operations/billing/refusals.js';
 import { type AnyFunction, type CallTracker, unwrap } from '../operations/call-tracking.js';
 import { classify } from '../operations/consuming/verdicts.js';
 import { waiting } from '../operations/deadlocks/waits.js';
+import { listedErrors } from '../operations/durable/history/exceptions.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { declareTool } from '../operations/durable/warnings/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
@@ -33,6 +34,8 @@ import type { Begun, CallHooks, Stage } from './calls/hooks.js';
 import { isOwnSignal } from './context.js';
 import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
+import { type ContextData, contextData, define, isSecondFunction } from './once-keys.js';
+import { checkOnce } from './owners.js';
 import { type Run, usedRun } from './runs.js';
 import { checkFunction, keyArguments, splitSignal, wrap } from './wrapper.js';
 
@@ -45,7 +48,7 @@ const ONE_PARAMETER = /^(async\s+)?[\w$]+\s*=>|^[^(]*\(\s*([\w$]+|\{[^{}]*\}|\[[
 const ARGUMENTS_OBJECT = /(?<![\w$?]\.)\barguments\b/;
 
 export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]> extends Abortable {
-  /** The name of the work. Functions with the same name share results, in any process and language. */
+  /** The name of the work. It shares its results with a function of that name in any other process and language. */
   name: string;
   /** Returns a string of 1 to 255 characters that identifies the call in place of the arguments. */
   key?: ((this: This, ...args: Args) => string) | undefined;
@@ -114,44 +117,72 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     home.space.session.warnOnce(warning);
     return args;
   };
-  const identify = (receiver: unknown, args: unknown[]): string =>
-    key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(keyArguments(args));
+  const definition = key ? undefined : define(fn);
+  // A job that has begun with keys of arguments alone keeps them, or it would repeat its work.
+  const coversMore = (): boolean => key === undefined && !currentJob()?.origin.keysOnceByArguments;
+  const dataOf = (args: unknown[]): ContextData | undefined => (coversMore() ? contextData(args) : undefined);
+  const identify = (receiver: unknown, args: unknown[], data: ContextData | undefined): string =>
+    key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments([...keyArguments(args), data?.plain]);
+  const checkCoverage = async (run: Run, { opaque }: ContextData, signal: AbortSignal | undefined): Promise<void> => {
+    const { id, key: runKey } = await run.info(signal);
+    if (runKey != null) return;
+    if (opaque !== undefined) throw refusal(name, `its context has ${opaque}, which its key cannot cover`);
+    if (isSecondFunction(run.space.session, id, name, definition!)) {
+      throw refusal(name, 'another function has that name, and a key cannot cover the variables that they capture');
+    }
+  };
   const wrapper = wrap(home, fn, {
     signal: options.signal,
     adapt,
     decidesOutcome: true,
     busyCall: `once '${name}'`,
     prepare(run, call, receiver, args) {
-      const id = identify(receiver, args);
+      checkOnce(home, `once '${name}'`);
+      const data = dataOf(args);
+      const id = identify(receiver, args, data);
       routines.getStore()?.tools.noteWork(name);
       const checkArguments = (): void => {
         // Otherwise the result for the new arguments would be stored under the key of the old ones.
-        if (key !== undefined || identify(receiver, args) === id) return;
+        if (key !== undefined || identify(receiver, args, data) === id) return;
         throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
       };
       const attempts = ownAttempts ?? (currentJob() ? ATTEMPTS_MAX : 3);
       const shared = usedRun.getStore() !== undefined && !followsUse(home);
-      const callIn = (scopeId: string, space: Space): OnceCall =>
-        new OnceCall(
+      const callIn = async (scopeId: string, space: Space, signal: AbortSignal | undefined): Promise<OnceCall> => {
+        if (data !== undefined) await checkCoverage(run, data, signal);
+        return new OnceCall(
           space,
           call,
           { scopeId, key: `${name}:${id}` },
           { ...settings, attempts, shared, runSignal: run.signal, checkArguments },
         );
+      };
       return {
-        begin: async (signal) => callIn((await run.join(signal)).id, run.space.pin()).begin(signal),
-        stage: ({ space, scopeId, signal }) => callIn(scopeId, space).stage(signal),
+        begin: async (signal) => (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal),
+        stage: async ({ space, scopeId, signal }) => (await callIn(scopeId, space, signal)).stage(signal),
       };
     },
   });
   return Object.assign(wrapper, {
     async forget(this: unknown, ...args: unknown[]): Promise<boolean> {
-      const id = identify(this === wrapper ? undefined : this, adapt(args));
+      const id = identify(this === wrapper ? undefined : this, adapt(args), dataOf(args));
       const run = currentRun(home);
       const signals = [options.signal, splitSignal(args).signal];
       return withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal, signals.some(isOwnSignal)));
     },
   });
+}
+
+/** Returns the error of a call whose key may lack its customer. It fails the caller's job at once. */
+function refusal(name: string, cause: string): ConfigError {
+  const message =
+    `once '${name}' was refused, because ${cause}. One customer could get another's result. Pass key with everything ` +
+    'that the result depends on, or give each customer a run with a key.';
+  // A framework would pass the error of a tool only to the model.
+  routines.getStore()?.execution.end.stop(new NonRetryableError(message));
+  const error = new ConfigError(message);
+  listedErrors.add(error);
+  return error;
 }
 
 async function forget(run: Run, key: string, signal: AbortSignal, abortable: boolean): Promise<boolean> {

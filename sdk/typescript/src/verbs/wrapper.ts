@@ -65,12 +65,16 @@ export function splitSignal(args: readonly unknown[]): { signal?: AbortSignal; r
   return { signal, rest: Object.values(others).some((value) => value !== undefined) ? [...before, others] : before };
 }
 
-/** Returns the arguments that identify a call: all but its signal, or the options that the AI SDK passes to a tool. */
-export function keyArguments(args: readonly unknown[]): readonly unknown[] {
+/** Returns the options that the AI SDK passes to a tool, if those are the last argument. */
+export function toolOptions(args: readonly unknown[]): Record<string, unknown> | undefined {
   // The options follow the tool's input. An only argument is always the caller's data.
   const last = args.length > 1 ? args.at(-1) : undefined;
-  const isToolOptions = isPlainObject(last) && 'toolCallId' in last && 'messages' in last;
-  return isToolOptions ? args.slice(0, -1) : splitSignal(args).rest;
+  return isPlainObject(last) && 'toolCallId' in last && 'messages' in last ? last : undefined;
+}
+
+/** Returns the arguments that identify a call: all but its signal, or the options that the AI SDK passes to a tool. */
+export function keyArguments(args: readonly unknown[]): readonly unknown[] {
+  return toolOptions(args) ? args.slice(0, -1) : splitSignal(args).rest;
 }
 
 type Entry = (call: CallTracker, receiver: unknown, args: unknown[], outer?: Stack) => Promise<unknown>;

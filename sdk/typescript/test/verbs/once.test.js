@@ -73,7 +73,7 @@ describe('once: which calls share a result', { concurrency: true }, () => {
   });
 
   it('identifies the work by name and run, not by the name of the function', async (t) => {
-    const { rs } = await startClient(t);
+    const { server, rs } = await startClient(t);
     const agent = (model) =>
       async function ask() {
         return model;
@@ -81,7 +81,7 @@ describe('once: which calls share a result', { concurrency: true }, () => {
     assert.throws(() => rs.once(agent('small')), { name: 'ConfigError', message: /name is required/ });
     assert.equal(await rs.once(agent('small'), { name: 'draft' })('acme'), 'small');
     assert.equal(await rs.once(agent('large'), { name: 'review' })('acme'), 'large');
-    assert.equal(await rs.once(agent('large'), { name: 'draft' })('acme'), 'small');
+    assert.equal(await server.client().once(agent('large'), { name: 'draft' })('acme'), 'small');
     assert.equal(await rs.run('other').once(agent('large'), { name: 'draft' })('acme'), 'large');
   });
 
@@ -319,7 +319,7 @@ describe('once: failures', { concurrency: true }, () => {
 
   for (const nested of [false, true]) {
     it(`uses no attempt when ${nested ? 'an enclosing call' : 'the call'} is aborted while running`, async (t) => {
-      const { rs } = await startClient(t);
+      const { server, rs } = await startClient(t);
       const [work, controller] = [abortable(), new AbortController()];
       const research = rs.once(work, { name, attempts: 1 });
       const caller = nested ? rs.slots('browser', (company) => research(company), { max: 1 }) : research;
@@ -327,7 +327,7 @@ describe('once: failures', { concurrency: true }, () => {
       await work.started;
       controller.abort();
       await assert.rejects(call, { name: 'Error', message: 'socket hang up' });
-      assert.equal(await rs.once(() => context().attempt, { name, attempts: 1 })('acme'), 1);
+      assert.equal(await server.client().once(() => context().attempt, { name, attempts: 1 })('acme'), 1);
     });
   }
 

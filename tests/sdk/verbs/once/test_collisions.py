@@ -123,6 +123,9 @@ class Account:
         return self._tenant
 
 
+MODULE_FUNCTIONS = {module: fetch_in(module) for module in ("first", "second", "third")}
+
+
 def closure(settings: Any) -> Any:
     def ask() -> str:
         return repr(settings)
@@ -143,19 +146,17 @@ def with_default(model: str) -> Any:
         closure,
         with_default,
         lambda value: closure({"models": [value]}),
-        lambda value: closure(fetch_in(value)),
+        lambda value: closure(MODULE_FUNCTIONS[value]),
         lambda value: Account(value).invoices,
         lambda value: functools.update_wrapper(functools.partial(repr, value), repr),
     ],
 )
-def test_one_definition_warns_only_when_bound_to_other_values(rs: Runstate, bind: Any) -> None:
-    first = rs.once(bind("first"))()
-    assert rs.once(bind("first"))() == first
-    with pytest.warns(UserWarning, match="bound to other values.*name="):
-        assert rs.once(bind("second"))() == first
+def test_one_definition_shares_only_when_bound_to_equal_values(rs: Runstate, bind: Any) -> None:
+    results = [rs.once(bind(value))() for value in ("first", "second", "third") * 2]
+    assert (len(set(results)), results[:3]) == (3, results[3:])
 
 
-def test_counters_and_logs_cause_no_warning(rs: Runstate) -> None:
+def test_counters_and_logs_do_not_count(rs: Runstate) -> None:
     account, log, count = Account("acme"), list[int](), 0
 
     def work() -> int:

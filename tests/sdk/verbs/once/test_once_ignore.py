@@ -103,16 +103,6 @@ def test_a_class_of_the_same_name_in_another_package_is_not_left_out(client: Run
         client.once(lambda ctx: 1, name="research")(type("RunContext", (), {})())
 
 
-def test_warns_when_a_context_that_is_left_out_carries_data(client: Runstate) -> None:
-    def research(ctx, company):
-        return ctx.deps
-
-    with pytest.warns(UserWarning, match=r"different ctx\.deps.*pass key=.*ignore=\['ctx'\]"):
-        assert client.once(research)(live("ann"), "acme") == "ann"
-    assert client.once(research, ignore=["ctx"])(live("bob"), "acme") == "ann"
-    assert client.once(research, key=lambda ctx, company: f"{ctx.deps}:{company}")(live("bob"), "acme") == "bob"
-
-
 def test_control_flow_exceptions_use_no_attempt(fresh: Runstate) -> None:
     errors = [*[ModelRetry()] * 25, LookupError(), ModelRetry(), LookupError()]
 
@@ -126,13 +116,13 @@ def test_control_flow_exceptions_use_no_attempt(fresh: Runstate) -> None:
     assert errors == []
 
 
-def test_an_mcp_context_warns_until_it_is_ignored(client: Runstate) -> None:
+def test_an_mcp_context_is_refused_until_it_is_ignored(client: Runstate) -> None:
     context = dataclasses.make_dataclass("Context", [])
     context.__module__ = "fastmcp.server"
 
     def invoices(ctx, company):
         return company
 
-    with pytest.warns(UserWarning, match="shares its result between all clients of its MCP server"):
+    with pytest.raises(ConfigError, match="cannot cover the client in its MCP context"):
         client.once(invoices)(context(), "acme")
     assert client.once(invoices, ignore="ctx")(context(), "acme") == "acme"
