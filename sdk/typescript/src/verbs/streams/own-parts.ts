@@ -6,7 +6,7 @@ import { type Routine, routines } from '../../operations/durable/state/routines.
 import { currentJob } from '../../operations/job-context.js';
 import { unstreamed } from '../../operations/streams/choices.js';
 import type { Part } from '../../operations/streams/parts.js';
-import { warnIfUnstreamed } from '../durable/lost-jobs.js';
+import { warnIfUnstreamed } from '../owners.js';
 
 const UNPRINTABLE = /[\p{Cc}\p{Zl}\p{Zp}\p{Cs}]/u; // controls, line breaks, lone surrogates
 
