@@ -18,6 +18,7 @@ from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.content import shorten
 from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.history.ties import Traits
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.state.step_keys import key_fields, step_key
 from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
@@ -28,6 +29,11 @@ from runstate.keys import canonical_json, hash_args
 
 ARGUMENT_CHARACTERS = 100  # of one argument in a preview
 PREVIEW_CHARACTERS = 500
+
+_SWAPPED = (
+    "step {name!r} has equal calls on different objects, and one of them has got the other's record. Pass key= with "
+    "what tells those objects apart."
+)
 
 
 @dataclass(frozen=True)
@@ -42,6 +48,7 @@ class Step:
         after_import: Corrects the JSON data of a result that has IDs, if an import has changed those.
         arguments: Those that identify it, by name.
         key: What identifies it in their place.
+        traits: Tell it from equal calls on other objects.
         is_pause: Returns whether an error only asks a framework to pause or to hand over.
         refer: Returns the JSON data to record in place of a result that does not fit in the history.
         fails_attempt: Whether its error fails the attempt, so that the caller cannot catch it and go on.
@@ -57,6 +64,7 @@ class Step:
     after_import: Callable[[Any], Awaitable[Any]] | None = None
     arguments: Mapping[str, object] = field(default_factory=dict)
     key: str | None = None
+    traits: Traits = frozenset()
     is_pause: Callable[[Exception], bool] = lambda error: False
     refer: Callable[[Any], Any] | None = None
     fails_attempt: bool = False
@@ -84,11 +92,21 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     return data
 
 
-def match(call: DurableCall, made: Made, *identity: Any) -> tuple[dict[str, Any], Record | None]:
+def match(
+    call: DurableCall, made: Made, *identity: Any, traits: Traits = frozenset()
+) -> tuple[dict[str, Any], Record | None]:
     """Count a step or a wait. Return the body of a new start, and the recorded outcome."""
+    replay = call.routine.replay
+    digest = hash_args([made.kind, *identity])
+    deciding = traits if call.routine.has_branches else frozenset()  # without branches, the order decides
     with call.store.lock:
-        key, start, outcome = call.routine.replay.match_call(hash_args([made.kind, *identity]))
-    return {"key": key, **call.note_match(made, key, start, outcome)}, outcome
+        key, start, outcome = replay.match_call(digest, deciding)
+        is_swapped = replay.guesses.is_refuted_by(digest, deciding, start)
+        replay.guesses.note(digest, traits, start)
+    if is_swapped:
+        raise call.interrupt(DivergedError(_SWAPPED.format(name=made.name)))
+    fields = {"traits": sorted(traits), "traitsAfter": call.store.last_loaded} if traits else {}
+    return {"key": key, **fields, **call.note_match(made, key, start, outcome)}, outcome
 
 
 async def replay(call: DurableCall, *records: Record | None) -> None:
@@ -102,7 +120,7 @@ async def replay_or_run(
     call: DurableCall, step: Step, before_run: Callable[[], None] = lambda: None
 ) -> tuple[Record, Exception | None]:
     """Return the outcome of a step, and the error that it has just raised. `before_run` may refuse to run it."""
-    body, outcome = match(call, Made("step", step.name, lambda: step.arguments), step.identity)
+    body, outcome = match(call, Made("step", step.name, lambda: step.arguments), step.identity, traits=step.traits)
     await replay(call, call.start, outcome)
     if outcome is not None:
         return outcome, None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from typing import Any, TypeVar, overload
@@ -15,10 +15,12 @@ from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.engine.calls import DurableCall, run_blocking
 from runstate._operations.durable.engine.early_errors import try_other_version
 from runstate._operations.durable.flows import Step, run_step
+from runstate._operations.durable.history.ties import Traits
 from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._operations.durable.waits import run_wait
 from runstate._operations.durable.warnings import tools
 from runstate._operations.streams.choices import UNSTREAMED
+from runstate._runtime.plain_data import captured
 from runstate._runtime.reporting import report_once
 from runstate._runtime.threads import is_async
 from runstate._values.codec import result_codec
@@ -29,6 +31,7 @@ from runstate.verbs.context import context, use_context
 from runstate.verbs.declarations import check_attempts
 from runstate.verbs.durable.context_changes import warning_of_changes
 from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
+from runstate.verbs.durable.traits import traits_in, traits_of
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
 from runstate.verbs.owners import check_job, refuse_wait, require_job, warn_if_unrecorded
@@ -144,6 +147,7 @@ class _Steps:
         self._attempts = attempts
         self._backoff = backoff
         self._streams = streams
+        self._captured_traits = frozenset[str]().union(*map(traits_of, captured(function).values()))
         tools.declare(keys.name, getattr(function, "__name__", ""))
 
     def routine(self) -> Routine | FakeRoutine | None:
@@ -182,6 +186,7 @@ class _Steps:
             self._retry_delay,
             arguments=given,
             key=identity.removeprefix(f"{name}:") if self._keys.is_custom else None,
+            traits=self._traits(routine, (*args, *kwargs.values()), given.values()),
             is_pause=frameworks.is_pause,
         )
         if isinstance(routine, FakeRoutine):
@@ -192,6 +197,12 @@ class _Steps:
             return self._codec.decode(data)
         except ValidationError as error:
             await self._refuse(routine, error)
+
+    def _traits(self, routine: Routine | FakeRoutine, arguments: Iterable[object], given: Iterable[object]) -> Traits:
+        if self._keys.is_custom or isinstance(routine, FakeRoutine):
+            return frozenset()
+        identifying = set(map(id, given))
+        return self._captured_traits | traits_in(routine, (each for each in arguments if id(each) not in identifying))
 
     async def _refuse(self, routine: Routine | FakeRoutine, error: Exception) -> Any:
         """End the attempt, because a framework would pass the error of a tool only to the model."""

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from runstate._operations.durable.history.ties import Guesses, Traits, promote_closest
+
 Kind = Literal["model", "step", "wait", "outcome", "note"]
 
 FORMAT = 6  # in which every history is written. A worker skips the jobs whose histories have a later one.
@@ -257,6 +259,7 @@ class Replay:
     Attributes:
         doubted: The errors that this pass withholds, so that their calls run again.
         unclaimed: The records that no call may come for, and whose turns therefore pass by themselves.
+        guesses: The starts that it has given to calls which lack some of their traits.
         reopened_at: While a failed job runs again, the record from whose turn on new results may return.
     """
 
@@ -286,15 +289,19 @@ class Replay:
         self._occurrences: Counter[str] = Counter()
         self._first_requests: dict[str, str] = {}  # by conversation
         self._guessed: set[str] = set()
+        self.guesses = Guesses()
 
     def _count(self, identity: str) -> str:
         self._occurrences[identity] += 1
         return f"{identity}#{self._occurrences[identity]}"
 
-    def match_call(self, identity: str) -> tuple[str, Record | None, Record | None]:
+    def match_call(self, identity: str, traits: Traits = frozenset()) -> tuple[str, Record | None, Record | None]:
         """Return the key of a step or a wait that starts now, and the start and the outcome that it has."""
         key = self._count(identity)
-        start = self._by_key.pop(key, None)
+        if traits:
+            promote_closest(self._by_key, identity, self._occurrences[identity], traits)
+        if (start := self._by_key.pop(key, None)) is not None:
+            key = start.body["key"]
         outcome = start and self._history.outcome_of(start)
         return key, start, outcome if outcome and outcome.takes_turn and outcome not in self.doubted else None
 

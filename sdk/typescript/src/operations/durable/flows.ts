@@ -14,6 +14,7 @@ import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
 import { regions } from './state/regions.js';
 import { type Execution, type NotedCall, Routine } from './state/routines.js';
 import type { CallMatch, HistoryRecord } from './history/rules.js';
+import type { Traits } from './history/ties.js';
 import { keyFields, stepKey } from './state/step-keys.js';
 import { belongsInStore, storeResult } from './engine/stored-values.js';
 import { afterError, endsAttempt, isCutShort, isFinal, runFunction } from './tries.js';
@@ -31,6 +32,8 @@ export interface Step {
   parts?: Made['parts'];
   /** What identifies it in their place. */
   key?: string | undefined;
+  /** Tell it from equal calls on other objects. */
+  traits?: Traits | undefined;
   /** Does the work, given its idempotency key. */
   run(key: string): Promise<unknown>;
   /** The program's error classes that are rebuilt. */
@@ -53,9 +56,8 @@ export interface Step {
 export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
   routine.tools.noteWork(step.name);
-  const outcome = await replayOr(routine, made, [step.identity], (match, call) =>
-    finishStep(routine, step, match, call),
-  );
+  const finish = (match: CallMatch, call: NotedCall): Promise<HistoryRecord> => finishStep(routine, step, match, call);
+  const outcome = await replayOr(routine, made, [step.identity], finish, step.traits);
   const { number, failed, body } = outcome;
   const { store } = routine.execution;
   if (!failed) {
@@ -81,9 +83,10 @@ export async function finishStep(
   { key, start }: CallMatch,
   call: NotedCall,
 ): Promise<HistoryRecord> {
+  const traits = step.traits?.size ? { traits: [...step.traits], traitsAfter: routine.execution.store.lastLoaded } : {};
   start ??= await routine.append(
     { kind: 'step', name: step.name },
-    { key, parts: call.digests, ...keyFields(routine, key), arguments: preview(step, routine.execution) },
+    { key, parts: call.digests, ...keyFields(routine, key), ...traits, arguments: preview(step, routine.execution) },
   );
   if (step.isObsolete)
     return routine.append({ kind: 'outcome', name: step.name, ends: start.number }, { value: 'null' });
@@ -105,8 +108,18 @@ export async function replayOr(
   made: Made,
   identity: readonly string[],
   finish: (match: CallMatch, call: NotedCall) => Promise<HistoryRecord>,
+  traits: Traits = new Set(),
 ): Promise<HistoryRecord> {
-  const match = routine.replay.matchCall(hashArguments([made.kind, ...identity]));
+  const { replay } = routine;
+  const digest = hashArguments([made.kind, ...identity]);
+  const match = replay.matchCall(digest, traits);
+  if (replay.guesses.isRefutedBy(digest, traits, match.start)) {
+    const problem =
+      `step '${made.name}' has equal calls on different objects, and one of them has got the other's record. ` +
+      'Pass key with what tells those objects apart.';
+    throw routine.interrupt(new DivergedError(problem));
+  }
+  replay.guesses.note(digest, traits, match.start);
   const call = routine.noteCall(made, match.start);
   if (match.start) await play(routine, match.start, call);
   if (match.outcome) await play(routine, match.outcome, call);

@@ -79,6 +79,16 @@ export function identifyCall(
   return { id: hashArguments(given), given };
 }
 
+function readData(context: unknown, path: string): unknown {
+  const data = follow(context, path.split('.'));
+  return VIEWS[path]?.(data) ?? data;
+}
+
+/** Returns the program's data in a framework's context, or nothing for any other value. */
+export function dataOf(context: unknown): unknown[] {
+  return (dataPaths(context) ?? []).map((path) => readData(context, path));
+}
+
 /** Runs the function of a step, and warns if the data of its context differs afterwards. */
 export async function warningOfChanges<T>(
   session: Session,
@@ -86,10 +96,7 @@ export async function warningOfChanges<T>(
   [, context]: unknown[],
   run: () => Promise<T>,
 ): Promise<T> {
-  const read = (path: string): unknown[] => {
-    const data = follow(context, path.split('.'));
-    return snapshot(VIEWS[path]?.(data) ?? data);
-  };
+  const read = (path: string): unknown[] => snapshot(readData(context, path));
   const watched = (dataPaths(context) ?? []).map((path) => [path, read(path)] as const);
   const result = await run();
   for (const [path, before] of watched) {

@@ -18,11 +18,12 @@ import { describeError } from '../../runtime/log.js';
 import { contexts } from '../context.js';
 import { checkAttempts } from '../declarations.js';
 import { TaskFailedError } from '../jobs.js';
+import { refuseWait, warnIfUnrecorded } from '../owners.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
 import { checkFunction } from '../wrapper.js';
-import { identifyCall, warningOfChanges } from './context-changes.js';
+import { dataOf, identifyCall, warningOfChanges } from './context-changes.js';
 import { fakeRoutine } from './fake-job.js';
-import { refuseWait, warnIfUnrecorded } from './lost-jobs.js';
+import { traitsIn } from './traits.js';
 
 const NAMED_PARTS_MAX = 16;
 const TOPICS_MAX = 64; // the cluster's limit
@@ -120,7 +121,8 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
     const run = (key: string): Promise<unknown> =>
       contexts.run({ context: { ...outer.context, key }, call, outer }, invoke);
     const parts = key ? undefined : () => partsOf(given);
-    const one = { name, identity: `${name}:${id}`, parts, key: key && id, run, errors, retryDelayMs };
+    const traits = routine && !key ? traitsIn(routine, [receiver, ...dataOf(args[1])]) : undefined;
+    const one = { name, identity: `${name}:${id}`, parts, key: key && id, traits, run, errors, retryDelayMs };
     return routine ? runStep(routine, one) : fake!.runStep(one);
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {

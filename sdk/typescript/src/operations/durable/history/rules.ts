@@ -10,6 +10,7 @@ import { isTransient } from '../../../codes.js';
 import { TimeoutError } from '../../../errors.js';
 import type { Reference } from '../../payloads.js';
 import { type Description, rebuild } from './exceptions.js';
+import { Guesses, promoteClosest, type Traits } from './ties.js';
 
 /** The format in which every history is written. A worker skips the jobs whose histories have a later one. */
 export const FORMAT = 6;
@@ -41,6 +42,9 @@ export interface Body {
   build?: string | undefined;
   /** The end of a step's idempotency key. */
   suffix?: string;
+  /** What tells a step from equal calls on other objects, and the last record before the attempt that has noted that. */
+  traits?: readonly string[];
+  traitsAfter?: number;
   conversation?: string;
   conversation2?: string;
   /** The tools that a model call offered. */
@@ -311,6 +315,8 @@ export class Replay {
   readonly unclaimed: Set<HistoryRecord>;
   /** While a failed job runs again, the record from whose turn on new results may return. */
   readonly reopenedAt: HistoryRecord | undefined;
+  /** The starts that it has given to calls which lack some of their traits. */
+  readonly guesses = new Guesses();
   readonly #overtaking: Set<HistoryRecord>;
   readonly #history: History;
   readonly #routine: number;
@@ -366,12 +372,13 @@ export class Replay {
   }
 
   /** Returns the match of a step or a wait that starts now. */
-  matchCall(identity: string): CallMatch {
+  matchCall(identity: string, traits?: Traits): CallMatch {
     const key = this.#count(identity);
+    if (traits?.size) promoteClosest(this.#byKey, identity, this.#occurrences.get(identity)!, traits);
     const start = this.#take(key);
     const outcome = start && this.#history.outcomeOf(start);
     const isValid = outcome !== undefined && takesTurn(outcome) && !this.doubted.includes(outcome);
-    return { key, start, outcome: isValid ? outcome : undefined };
+    return { key: start?.body.key ?? key, start, outcome: isValid ? outcome : undefined };
   }
 
   /** Returns whether a call that starts now would match a record by its hash. */
