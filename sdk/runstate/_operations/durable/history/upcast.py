@@ -62,6 +62,11 @@ class Origin:
         return self.format < 6
 
     @property
+    def has_uncharged_calls(self) -> bool:
+        """Whether it may make paid calls that its meter cannot charge."""
+        return self.format < 6
+
+    @property
     def lacks_results(self) -> bool:
         """Whether a wait for a job may have returned without a record. All waits for a job then share one count."""
         return self.format < 5

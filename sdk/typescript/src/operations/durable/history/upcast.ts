@@ -45,6 +45,11 @@ export class Origin {
     return this.format < 6;
   }
 
+  /** Whether it may make paid calls that its meter cannot charge. */
+  get hasUnchargedCalls(): boolean {
+    return this.format < 6;
+  }
+
   /** Whether a wait for a job may have returned without a record. All waits for a job then share one count. */
   get lacksResults(): boolean {
     return this.format < 5;
