@@ -69,22 +69,23 @@ class JobStep:
         kind: What it is.
         name: The model, the step's name, the topic or the question's ID.
         state: `"started"` means that it is running or waiting, or that it will run again. A wait is `"withdrawn"`
-            if its call was cancelled.
+            if its call was cancelled. A model call is `"discarded"` if it was paid for, but a replay does not use it.
         parent: The number of the step that called it, or `None`.
         at: When a step or a wait started, or when a model call ended.
-        seconds: How long it took, or `None` if it has not ended.
+        seconds: How long it took, or `None` if it has not ended. For a model call, this leaves out `waited_seconds`.
         input_tokens: The input tokens of a model call that reported them, or `None`.
         output_tokens: Its output tokens, or `None`.
         cost: What a model call was charged in dollars, such as `"0.0004"`. `None` unless its meter has a budget.
         content: What it has recorded. `None` without `content=True`, or if the job's success has deleted it.
         answered_by: The `by` of a wait's answer, or `None`.
         key: In a `Failure`, the step's idempotency key, which it saw as `context().key`. Otherwise `None`.
+        waited_seconds: How long a model call waited for its meter's limits before it was sent, or `None`.
     """
 
     number: int
     kind: Literal["model", "step", "wait"]
     name: str
-    state: Literal["started", "succeeded", "failed", "timed_out", "withdrawn"]
+    state: Literal["started", "succeeded", "failed", "timed_out", "withdrawn", "discarded"]
     parent: int | None
     at: datetime
     seconds: float | None
@@ -94,6 +95,7 @@ class JobStep:
     content: StepContent | None = None
     answered_by: str | None = field(default=None, metadata={OMIT_NONE: True})
     key: str | None = field(default=None, metadata={OMIT_NONE: True})
+    waited_seconds: float | None = field(default=None, metadata={OMIT_NONE: True})
 
 
 @contextmanager
@@ -113,20 +115,23 @@ def requiring_content(task_id: str) -> Iterator[None]:
 
 
 async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobStep]:
-    """Return the records that have not been discarded. Runs on the private loop."""
+    """Return the model calls, and the steps and waits that have not been discarded. Runs on the private loop."""
     with requiring_content(task_id) if content else nullcontext():
         pages = [page async for page in read_pages(space, task_id, bodies="true" if content else None)]
     rows, messages = ([row for page in pages for row in page[name]] for name in ("records", "messages"))
     store = space.session.config.payload_store
     # In a thread, because this loop renews leases.
     contents = await asyncio.to_thread(read_contents, rows, messages, store) if content else {}
-    listed = [row for row in rows if "state" in row and not row.get("discarded")]
-    if content and listed and not contents:
+    listed = [row for row in rows if "state" in row and (row["kind"] == "model" or not row.get("discarded"))]
+    discarded = [row["number"] for row in listed if row.get("discarded")]
+    if content and len(listed) > len(discarded) and not contents:
         report_once(
             f"job {task_id} has succeeded, and its content has been deleted. To keep that of later jobs, set or "
             "raise their queue's keep_history.",
             "deleted content",
         )
+    if content:
+        contents |= {number: {"omitted": "it was discarded"} for number in discarded}
     return [_job_step(row, contents.get(row["number"])) for row in listed]
 
 
@@ -154,7 +159,7 @@ def _job_step(row: Mapping[str, Any], content: Mapping[str, Any] | None) -> JobS
         number=row["number"],
         kind=row["kind"],
         name=row.get("name", ""),
-        state=row["state"],
+        state="discarded" if row.get("discarded") else row["state"],
         parent=row.get("parent"),
         at=from_rfc3339(row["at"]),
         seconds=row["durationMs"] / 1000 if "durationMs" in row else None,
@@ -163,4 +168,5 @@ def _job_step(row: Mapping[str, Any], content: Mapping[str, Any] | None) -> JobS
         cost=row.get("cost"),
         content=None if content is None else _content(content),
         answered_by=row.get("answeredBy"),
+        waited_seconds=row["waitedMs"] / 1000 if "waitedMs" in row else None,
     )

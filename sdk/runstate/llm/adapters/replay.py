@@ -71,10 +71,13 @@ class RecordedCall:
         self._call = DurableCall(routine, blocking=blocking)
         self._http, self._api, self._request = http, identity.api, request
         self._body, self._prepare = body, prepare
-        self._streams = bool(body.get("stream")) or ":stream" in request.url.path or request.url.path.endswith("-stream")
+        self._streams = (
+            bool(body.get("stream")) or ":stream" in request.url.path or request.url.path.endswith("-stream")
+        )
         self._model = text_at(body, "model")
         self._exchange: Exchange | None = None
         self._began_at = 0.0
+        self._waited_seconds = 0.0  # for the meter's limits
         self._content = bytearray()
         self._shown: StreamedCall | None = None
         if (stream := self._call.store.stream) is not None and not UNSTREAMED.get():
@@ -226,8 +229,12 @@ class RecordedCall:
                 self._exchange = exchange = self._prepare(request, body)
             exchange.on_event = self._summary.add if self._shown is None else self._shown.on_event
             exchange.ticket.is_recorded = True
-            response = send(exchange)
-            response = response if self._call.blocking else await response
+            asked_at = clock.monotonic()
+            try:
+                response = send(exchange)
+                response = response if self._call.blocking else await response
+            finally:
+                self._waited_seconds += (exchange.ticket.admitted_at or clock.monotonic()) - asked_at
         response.request = self._request
         return response
 
@@ -369,7 +376,8 @@ class RecordedCall:
             companion=None if ticket is None else ticket.send_postponed,
             name=self._model if ticket is None else ticket.demand.model,
             failed=failed or None,
-            durationMs=round(1000 * (clock.monotonic() - self._began_at)),
+            durationMs=round(1000 * (clock.monotonic() - self._began_at - self._waited_seconds)),
+            waitedMs=round(1000 * self._waited_seconds),
             **({} if ticket is None else ticket.summary()),
         )
         return replacement

@@ -113,6 +113,9 @@ export class RecordedCall implements Recorder, OpenStream {
   /** The meter's reader, if the response is a stream. */
   #reader: Reader | undefined;
   #beganAt = 0;
+  /** Since when it waits for the meter's limits, if it does. */
+  #waitingSince: number | undefined;
+  #waitedMs = 0;
   /** The number of chunks that have been passed on, and of those that the caller has taken. */
   #passed = 0;
   #taken = 0;
@@ -172,6 +175,12 @@ export class RecordedCall implements Recorder, OpenStream {
 
   onAdmitted(ticket: Ticket): void {
     this.#ticket = ticket;
+    this.#endWait();
+  }
+
+  #endWait(): void {
+    if (this.#waitingSince !== undefined) this.#waitedMs += now() - this.#waitingSince;
+    this.#waitingSince = undefined;
   }
 
   onReader(reader: Reader): void {
@@ -262,7 +271,10 @@ export class RecordedCall implements Recorder, OpenStream {
   /** Sends the request. Sends it once more if Claude rejects the thinking that an earlier attempt received. */
   async #respond(signal: AbortSignal): Promise<Response> {
     const [{ execution }, request] = [this.#routine, this.#request];
-    const send = (changes?: Changes): Promise<Response> => outsideHistory(() => request.send(signal, this, changes));
+    const send = (changes?: Changes): Promise<Response> => {
+      this.#waitingSince = now();
+      return outsideHistory(() => request.send(signal, this, changes));
+    };
     const response = await send();
     if (request.api !== 'messages' || response.status !== 400 || !execution.store.isResumed) return response;
     const changes = withoutStaleThinking(request, await response.clone().text());
@@ -370,7 +382,14 @@ export class RecordedCall implements Recorder, OpenStream {
       });
     }
     this.#noteEnd(body, failed);
-    const fields = { name: this.#call.name, durationMs: Math.round(now() - this.#beganAt), ...this.#ticket?.summary };
+    this.#endWait(); // of a call that was never admitted
+    const durationMs = Math.round(now() - this.#beganAt - this.#waitedMs);
+    const fields = {
+      name: this.#call.name,
+      durationMs,
+      waitedMs: Math.round(this.#waitedMs),
+      ...this.#ticket?.summary,
+    };
     await routine.append({ kind: 'model', ...fields, failed: failed || undefined }, body, () =>
       this.#ticket?.sendPostponed(),
     );

@@ -16,14 +16,19 @@ export interface JobStep {
   kind: 'model' | 'step' | 'wait';
   /** The model, the step's name, the topic or the question's ID. */
   name: string;
-  /** `started` means that it is running or waiting, or that it will run again. A wait is `withdrawn` if its call was cancelled. */
-  state: 'started' | 'succeeded' | 'failed' | 'timed_out' | 'withdrawn';
+  /**
+   * `started` means that it is running or waiting, or that it will run again. A wait is `withdrawn` if its call was
+   * cancelled. A model call is `discarded` if it was paid for, but a replay does not use it.
+   */
+  state: 'started' | 'succeeded' | 'failed' | 'timed_out' | 'withdrawn' | 'discarded';
   /** The number of the step that called it. */
   parent: number | null;
   /** When a step or a wait started, or when a model call ended. */
   at: Date;
-  /** How long it took, if it has ended. */
+  /** How long it took, if it has ended. For a model call, this leaves out `waitedSeconds`. */
   seconds: number | null;
+  /** How long a model call waited for its meter's limits before it was sent. */
+  waitedSeconds?: number;
   /** The input tokens of a model call that reported them. */
   inputTokens: number | null;
   outputTokens: number | null;
@@ -52,7 +57,7 @@ export function lacksContent(taskId: string, error: unknown): Error {
   );
 }
 
-/** Returns the records that have not been discarded. */
+/** Returns the model calls, and the steps and waits that have not been discarded. */
 export async function readSteps(
   space: Space,
   taskId: string,
@@ -65,14 +70,16 @@ export async function readSteps(
   const [rows, messages] = [pages.flatMap(({ records }) => records), pages.flatMap(({ messages }) => messages)];
   const contents = await readContents(rows, messages, (reference) => unpack(space, reference, { signal }));
   signal?.throwIfAborted();
-  const listed = rows.filter(({ state, discarded }) => state && !discarded);
-  if (content && listed.length > 0 && contents.size === 0) {
+  const listed = rows.filter(({ kind, state, discarded }) => state && (kind === 'model' || !discarded));
+  const discarded = listed.filter((row) => row.discarded);
+  if (content && listed.length > discarded.length && contents.size === 0) {
     space.session.warnOnce(
       `job ${taskId} has succeeded, and its content has been deleted. To keep that of later jobs, set or raise ` +
         "their queue's keepHistory.",
       'deleted content',
     );
   }
+  if (content) for (const { number } of discarded) contents.set(number, { omitted: 'it was discarded' });
   return listed.map((row) => jobStep(row, contents.get(row.number)));
 }
 
@@ -103,7 +110,7 @@ function jobStep(row: Wire<'StepView'>, content: StepContent | undefined): JobSt
     number: row.number,
     kind: row.kind as JobStep['kind'],
     name: row.name ?? '',
-    state: row.state!,
+    state: row.discarded ? 'discarded' : row.state!,
     parent: row.parent ?? null,
     at: new Date(row.at),
     seconds: row.durationMs === undefined ? null : row.durationMs / 1000,
@@ -112,5 +119,6 @@ function jobStep(row: Wire<'StepView'>, content: StepContent | undefined): JobSt
     cost: row.cost ?? null,
     ...(content && { content }),
     ...(row.answeredBy !== undefined && { answeredBy: row.answeredBy }),
+    ...(row.waitedMs !== undefined && { waitedSeconds: row.waitedMs / 1000 }),
   };
 }

@@ -363,12 +363,35 @@ export class Job<R = unknown> {
   /**
    * Returns the model calls, steps and waits in a durable job's history, oldest first.
    *
-   * Those that a failure or `retry({ fromStep })` has discarded are omitted.
+   * Of those that a failure or `retry({ fromStep })` has discarded, it lists the model calls, which were paid for.
    */
   async steps(options: StepsOptions = {}): Promise<JobStep[]> {
     const { content = false, signal } = checkOptions(options, ['content', 'signal'], 'steps');
     await this.#mailboxId(signal);
     return readSteps(this.#space, this.id, content, signal);
+  }
+
+  /**
+   * Returns the dollars that meters have charged so far for the model calls of the job and its sub-agents, such as
+   * `'0.0004'`.
+   *
+   * It covers all attempts and retries, and needs no history. A call whose worker died counts with its reservation. A
+   * meter without a budget charges nothing. The charges of `budget` are not included.
+   *
+   * @throws NotFoundError The job was deleted, after its queue's `ttl` or with its run.
+   */
+  async cost(options: Abortable = {}): Promise<string> {
+    const { signal } = checkOptions(options, ['signal'], 'cost');
+    await this.#mailboxId(signal);
+    const found = await this.#space.call('GET /tasks/{taskId}/cost', { params: { taskId: this.id }, signal });
+    if (found.partial || found.withoutHistory > 0) {
+      this.#space.session.warnOnce(
+        `job ${this.id} may have cost more than cost() says, because it began before the cluster's upgrade. ` +
+          '`runstate spending` has all charges.',
+        'partial cost',
+      );
+    }
+    return found.cost;
   }
 
   /** Returns the job's current state, without waiting. */
