@@ -113,7 +113,7 @@ class BookingTrial(Trial):
 
     def __init__(self, scenario, server, start_worker):
         def start_booking(settings, *others):
-            return start_worker(settings | {"booking": True}, *others)
+            return start_worker(settings | {"workload": "booking"}, *others)
 
         super().__init__(replace(scenario, program="agent(model())"), server, start_booking)  # which never runs
         self.operator = BookingOperator(server.call)

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 
-from tests.simulator.scenarios import BOOKING
+from tests.simulator.scenarios import BILLING, BOOKING
 from tests.simulator.world import patches
 from tests.simulator.world.kernel import BEGIN, KERNEL
 
@@ -58,14 +58,17 @@ class Runner:
         from tests.simulator.world import node_worker, sdk_copies, server, workers
 
         self._server = server.Server()
-        self._import_copy = partial(sdk_copies.import_copy, sdk, self._server, workers.INTERPRETER, workers.BOOKING)
+        self._import_copy = partial(sdk_copies.import_copy, sdk, self._server, *workers.INTERPRETERS.values())
         self._copies = [self._import_copy() for _ in range(PRELOADED_WORKERS)]
         KERNEL.current.process.modules = sdk_copies.import_copy(SDK, self._server)
         self._workers = workers
         self._node_worker = node_worker.NodeWorker
         self._node_host = node_worker.NodeHost()
         self._trial = importlib.import_module("tests.simulator.trial").Trial
-        self._booking_trial = importlib.import_module("tests.simulator.booking").BookingTrial
+        self._workload_trials = {
+            BOOKING: importlib.import_module("tests.simulator.booking").BookingTrial,
+            BILLING: importlib.import_module("tests.simulator.billing").BillingTrial,
+        }
         patches.seed_hashes(each for name, each in sys.modules.items() if name.startswith("runstate_api."))
         gc.collect()
         gc.freeze()
@@ -106,7 +109,7 @@ class Runner:
                 events.append(format_event(*event))
 
         KERNEL.on_event = on_event
-        kind = self._booking_trial if scenario.program == BOOKING else self._trial
+        kind = self._workload_trials.get(scenario.program, self._trial)
         trial = kind(scenario, self._server, self._start_worker)
         try:
             problems = trial.run()

@@ -30,7 +30,12 @@ INCIDENTS = {
 }
 STYLE_WEIGHTS = {"compositions": 36, "trees": 2, "step-branches": 1, "bare-branches": 1}
 REQUESTS_PER_NODE = 5  # about
-BOOKING = "booking"  # in place of a program, the agent of `booking.py`
+# Each takes the place of a program. Its trial, and the Python interpreter of its workers, are modules of that name.
+BOOKING = "booking"
+BILLING = "billing"
+WORKLOADS = (BOOKING, BILLING)
+BILLING_INCIDENTS = ("kill", "kill", "kill", "partition", "outage", "shutdown", "cancel-any", "delay", "lost-reply")
+BILLING_REQUESTS = 100  # about
 
 
 @dataclass(frozen=True)
@@ -39,7 +44,7 @@ class Scenario:
 
     Attributes:
         mode: The kind of worker.
-        program: In the generator's `notation`, or `BOOKING`.
+        program: In the generator's `notation`, or one of the `WORKLOADS`.
         incidents: Pairs of the number of a request and one of the `INCIDENTS`. Requests count from the first effect.
         seed: Of the schedule, the network and the operator. With 0, the network is fast and loses nothing.
     """
@@ -61,8 +66,9 @@ class Scenario:
 
 
 def add_scenario_arguments(parser):
+    workloads = ", ".join(WORKLOADS)
     parser.add_argument(
-        "program", type=_program, help="in the generator's notation, such as 'agent(ask())', or booking"
+        "program", type=_program, help=f"in the generator's notation, such as 'agent(ask())', or one of {workloads}"
     )
     parser.add_argument("--mode", choices=MODES, default="async", help="the kind of worker (default: async)")
     parser.add_argument("--seed", type=int, default=0, help="of the schedule and the network (default: 0, a calm one)")
@@ -82,7 +88,7 @@ def parse_scenario(text):
 
 
 def _program(text):
-    if text == BOOKING:
+    if text in WORKLOADS:
         return text
     try:
         if read(text)["kind"] != "agent":
@@ -98,6 +104,13 @@ def _incident(text):
     if kind not in INCIDENTS or not number.isdecimal():
         raise argparse.ArgumentTypeError(f"write KIND@REQUEST, such as kill@7; the kinds are {', '.join(INCIDENTS)}")
     return int(number), kind
+
+
+def draw_billing(mode, seed):
+    rng = random.Random(f"billing scenario {seed}")
+    kinds = rng.choices(BILLING_INCIDENTS, k=rng.choice([0, 1, 2, 3, 3]))
+    numbers = sorted(rng.sample(range(1, BILLING_REQUESTS), len(kinds)))
+    return Scenario(mode, BILLING, tuple(zip(numbers, kinds, strict=True)), seed)
 
 
 def draw_scenario(mode, seed):

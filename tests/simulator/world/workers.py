@@ -4,10 +4,10 @@ import asyncio
 import signal
 import threading
 
+from tests.simulator.scenarios import WORKLOADS
 from tests.simulator.world.kernel import KERNEL, Process
 
-INTERPRETER = "tests.generator.interpreter.worker"
-BOOKING = "tests.generator.interpreter.booking"
+INTERPRETERS = {name: f"tests.generator.interpreter.{name}" for name in ("worker", *WORKLOADS)}
 
 
 class Worker:
@@ -43,7 +43,7 @@ class PythonWorker(Worker):
     def main(self):
         modules = self.process.modules
         modules["runstate"].configure(**self.server.options(), worker=f"worker-{self.number}")
-        program = modules[BOOKING if "booking" in self.settings else INTERPRETER]
+        program = modules[INTERPRETERS[self.settings.get("workload", "worker")]]
         interpreter = program.Interpreter(self.settings, transport=self.provider)
         with asyncio.Runner() as runner:
             self._loop = runner.get_loop()
