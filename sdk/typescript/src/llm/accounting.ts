@@ -1,12 +1,11 @@
 /** Decides what each call needs, and acquires it in one hold. */
 
 import { refusals } from '../codes.js';
-import { BudgetExceededError, ConfigError, NonRetryableError } from '../errors.js';
+import { BudgetExceededError, ConfigError, NonRetryableError, NotFoundError } from '../errors.js';
 import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
-import { getByName } from '../operations/lookup.js';
 import { refuseInCheck } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
@@ -20,6 +19,7 @@ import { type Limits, unitsOf } from './limits.js';
 import { undated } from './model-names.js';
 import type { Price, Prices } from './prices.js';
 import { explainRefusal, explainUnlimited, WaitCheck } from './reservations.js';
+import { forgetStored } from './stored-limits.js';
 import { Ticket } from './ticket.js';
 import type { Demand } from './usage.js';
 
@@ -104,19 +104,42 @@ export class Accountant {
     routines.getStore()?.warnIfReplayed(what, () => this.warnOnce(message));
   }
 
+  /** Returns whether any call is charged money. This may ask the cluster. */
+  async hasBudget(signal?: AbortSignal): Promise<boolean> {
+    if (!this.#limits.declaresBudget) await this.#limits.refresh(this.#run.space, signal);
+    return this.hadBudget;
+  }
+
+  /** Like `hasBudget`, as of the meter's last request. */
+  get hadBudget(): boolean {
+    return this.#limits.hasAnyBudget;
+  }
+
   /** Returns the tools and options of a request that would make its charge an estimate. */
   async unpriced(demand: Demand): Promise<string[]> {
     return this.#limits.hasBudget(demand.model) ? (await this.#prices.quote(demand)).unpriced() : [];
   }
 
   /** Waits until the call may start. */
-  async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
+  async admit(demand: Demand, admission: Admission): Promise<Ticket> {
+    try {
+      return await this.#admit(demand, admission);
+    } catch (error) {
+      if (!(error instanceof NotFoundError) || !this.#limits.hasOmitted) throw error;
+      forgetStored(this.#run.space);
+      return this.#admit(demand, admission);
+    }
+  }
+
+  async #admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
     idleMeters.clear();
     currentJob()?.throwIfEnded();
     const run = currentRun(this.#run);
     const { label } = this;
     const { refund, estimateStopped } = this.#policy;
-    const quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
+    await this.#limits.refresh(run.space, signal);
+    const limits = this.#limits.of(demand.model);
+    const quote = limits.budgets.length > 0 ? await this.#prices.quote(demand) : undefined;
     const estimator = this.#estimators.getOrInsertComputed(demand.model, () => new Estimator());
     const expected = tokens ?? estimator.expected(demand, refund);
     const price = (from: Estimator, reserve = this.#policy.reserve): Price => {
@@ -133,8 +156,8 @@ export class Accountant {
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
-      const resources = await this.#limits.resolve(space, demand, signal);
-      this.#warnIfBudgetIsBypassed(space, demand.model);
+      const resources = await this.#limits.resolve(space, demand, signal, limits);
+      if (quote === undefined) this.#warnIfBudgetIsBypassed(space, demand.model);
       checkBudgets(this.#run, label, resources.budgets);
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
@@ -186,16 +209,16 @@ export class Accountant {
 
   /** Looks for a budget that the meter omits. The lookups become rarer, but another meter may start at any time. */
   #warnIfBudgetIsBypassed(space: Space, model: string): void {
-    const [name, { dueAt, intervalMs }] = [this.#limits.unchargedName, this.#lookup];
-    if (name === undefined || now() < dueAt) return;
+    const { dueAt, intervalMs } = this.#lookup;
+    if (this.#limits.omitsOnPurpose || now() < dueAt) return;
     this.#lookup = { dueAt: now() + intervalMs, intervalMs: 2 * intervalMs };
     space.session.background.spawn(async () => {
-      const budget = await findBudget(space, name, this.#limits.hasBudget(model) ? undefined : model);
+      const budget = await findBudget(space, model);
       if (budget === undefined) return;
       this.#lookup.dueAt = Infinity;
       this.warnOnce(
-        `its calls are neither limited by budget '${budget}' nor charged to it. Pass the same budget and budgets as ` +
-          'the other meters. If this one should charge nothing, pass budgets: {}.',
+        `its calls are neither limited by budget '${budget}' nor charged to it. Name it in budgets, as the other ` +
+          'meters do. If this one should charge nothing, pass budgets: {}.',
       );
     });
   }
@@ -211,10 +234,8 @@ async function confirmAttempt(hold: Hold, signal: AbortSignal | undefined): Prom
   }
 }
 
-/** Returns a budget that has the meter's name, or that other meters charge for the model. */
-async function findBudget(space: Space, name: string, unchargedModel: string | undefined): Promise<string | undefined> {
-  if (await getByName(space, 'budgets', name).catch(() => undefined)) return name;
-  if (unchargedModel === undefined) return undefined;
+/** Returns a budget that other meters charge for the model. */
+async function findBudget(space: Space, unchargedModel: string): Promise<string | undefined> {
   const { spending } = await space.call('GET /spending', { query: { by: 'model' } });
   return spending.find((row) => row.kind === 'MODEL' && undated(row.name ?? '') === undated(unchargedModel))?.budget;
 }
