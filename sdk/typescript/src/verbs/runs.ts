@@ -70,8 +70,7 @@ export class Run {
         ? origin.kind === 'name' && origin.name !== undefined
         : parent.#owner.#isFromName && (used === undefined || used.#owner !== parent.#owner);
     const isKeyed = origin.kind === 'child' && origin.key !== undefined;
-    const sharing = { ...origin, sharesCap: true };
-    this.#origin = isKeyed && !this.#isFromName && callingJob(space) ? sharing : origin;
+    this.#origin = isKeyed && !this.#isFromName && callingJob(space) ? { ...origin, sharesCap: true } : origin;
     this.#parent = parent;
     this.#transientId = transientIdOf(origin, parent);
   }
