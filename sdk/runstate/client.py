@@ -290,7 +290,7 @@ class Runstate(
         Args:
             fn: A sync or async function. Omit it to get a decorator.
             name: The name of the work. Defaults to the function's name. Different functions share results only under an
-                explicit name.
+                explicit name. Without one, the plain values that the function has captured are part of the key.
             key: A function that takes the same arguments and returns a string of 1 to 255 characters. The string
                 identifies the call in place of the arguments.
             attempts: The number of failures after which the call fails permanently, 1 to 100. Defaults to 3, except
@@ -299,9 +299,8 @@ class Runstate(
             lease: How soon another process takes over if this one dies, in seconds or as a string such as `"2m"`.
                 It is clamped to between 5 seconds and 10 minutes. By default, it is 30 seconds, or two minutes while
                 the cluster is slow.
-            ignore: The names of parameters that do not identify the call, such as a database connection. The context
-                that the OpenAI Agents SDK, pydantic-ai or LangGraph passes to a tool is left out by default. If the
-                result depends on that context, such as on its user, pass `key` instead.
+            ignore: The names of parameters that do not identify the call, such as a database connection. An agent
+                framework's context counts by its plain data, such as pydantic-ai's `deps`.
             ttl: How long a result or final failure is kept, from when it was recorded, such as `"1d"`. The next call
                 then runs the function again. With 0, only concurrent calls share a result. At most 365 days.
 

@@ -46,6 +46,7 @@ class CustomerProvider(Provider):
     Attributes:
         script: Given a customer, returns the fields of the `Behavior` of each of its calls.
         calls: The calls of each customer.
+        streamed: Those that have asked for a stream.
         released: How many of each customer's calls may get their response.
     """
 
@@ -53,6 +54,7 @@ class CustomerProvider(Provider):
         super().__init__()
         self.script = None
         self.calls = defaultdict(list)
+        self.streamed = []
         self.released = 0
 
     def behavior_for(self, body, behavior):
@@ -68,6 +70,8 @@ class CustomerProvider(Provider):
         behavior = replace(behavior, **tokens | turns[len(calls)])
         arguments = [behavior.tool_arguments] if behavior.tool else []
         calls.append(Call(behavior.text or "", arguments, behavior.input_tokens, behavior.output_tokens))
+        if body.get("stream"):
+            self.streamed.append(calls[-1])
         return replace(behavior, payers=customers, tokens_per_chunk=1, chunk_delay_seconds=0.01)
 
     async def generate(self, body, behavior):

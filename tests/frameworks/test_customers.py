@@ -110,7 +110,8 @@ def assert_own_calls(jobs, provider):
     for customer, job in jobs.items():
         calls = provider.calls[customer]
         assert job.result().strip() == answer_for(customer)
-        assert page_of(job.stream()) == [call.text for call in calls if call.text]
+        shown = [call for call in calls if call in provider.streamed or call.text == answer_for(customer)]
+        assert page_of(job.stream()) == [call.text for call in shown if call.text]
         steps = job.steps(content=True)
         recorded = [step for step in steps if step.kind == "model"]
         assert [Call.from_step(step) for step in recorded] == calls

@@ -36,7 +36,7 @@ const CHARGES = {
     const prices = { model: { input: 0, output: 1_000_000 } };
     const meter = new Meter('llm', { runstate: rs, budgets: { customers: SPLIT }, prices });
     const report = (call) => call.reportUsage({ inputTokens: 1, outputTokens: 1 });
-    return () => meter.call('model', { inputTokens: 1, maxOutputTokens: 1 }, report);
+    return () => meter.call('model', report, { inputTokens: 1, maxOutputTokens: 1 });
   },
 };
 
@@ -77,7 +77,7 @@ it('work keeps its run after a block that has only started it or returned its st
   const ended = deferred();
   const pending = [];
   const later = (work) => void pending.push(ended.promise.then(work));
-  const acme = requestOf(rs, 'acme');
+  const [acme, globex] = CUSTOMERS.map((each) => requestOf(rs, each));
   use(acme, () => later(charge));
   await use(acme, async () => {
     later(charge);
@@ -85,7 +85,7 @@ it('work keeps its run after a block that has only started it or returned its st
   });
   await use(acme, async () => {
     later(house);
-    later(() => use(requestOf(rs, 'globex'), charge));
+    later(() => use(globex, charge));
   });
   ended.resolve();
   await Promise.all(pending);
