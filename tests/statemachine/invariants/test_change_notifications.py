@@ -64,6 +64,7 @@ SILENT = {
     "histories.drop-content": BOOKKEEPING,
     "waits.report": BOOKKEEPING,
     "holds.take": "a client fetches its token; the resources emitted events when the hold took them",
+    "holds.label": BOOKKEEPING,
     "holds.probe": BOOKKEEPING,
     "holds.wake": BOOKKEEPING,
     "job-waits.wake": "the progress of a target wakes no task; a wake emits its own event",

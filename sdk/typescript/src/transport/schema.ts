@@ -849,6 +849,13 @@ export interface components {
             grants: components["schemas"]["HeldGrant"][];
             reservations: string[];
         };
+        HoldFound: {
+            hold: components["schemas"]["LabelledHold"] | null;
+        };
+        HoldLabelled: {
+            holdId: string;
+            state: string;
+        };
         HoldRenewed: {
             leaseExpiresAt: string;
             generation: number;
@@ -900,6 +907,14 @@ export interface components {
             model?: string;
             tentative?: boolean;
             taskId?: string | null;
+        };
+        HoldsFindRequest: {
+            label: string;
+        };
+        HoldsLabelRequest: {
+            token: string;
+            label: string;
+            note?: string;
         };
         HoldsReleaseRequest: {
             token: string;
@@ -959,6 +974,15 @@ export interface components {
         KeysRotateRequest: {
             expiresAt?: string | null;
             overlapSeconds?: number;
+        };
+        LabelledHold: {
+            holdId: string;
+            token: string;
+            note: string;
+            quotas: {
+                [key: string]: number;
+            };
+            budgets: string[];
         };
         LimitNames: {
             allowances: string[];
@@ -2687,9 +2711,17 @@ export interface components {
                 body: components["schemas"]["HoldsAcquireRequest"];
                 response: components["schemas"]["HoldAcquired"];
             };
+            "POST /holds/find": {
+                body: components["schemas"]["HoldsFindRequest"];
+                response: components["schemas"]["HoldFound"];
+            };
             "POST /holds/withdraw": {
                 body: components["schemas"]["HoldsWithdrawRequest"];
                 response: components["schemas"]["HoldWithdrawn"];
+            };
+            "POST /holds/{holdId}/label": {
+                body: components["schemas"]["HoldsLabelRequest"];
+                response: components["schemas"]["HoldLabelled"];
             };
             "POST /holds/{holdId}/release": {
                 body: components["schemas"]["HoldsReleaseRequest"];

@@ -122,14 +122,14 @@ class _StoredHold(msgspec.Struct, frozen=True, rename="camel"):
     "POST /holds/{holdId}/renew",
     idempotent=True,
     urgent=True,
-    renews=lambda view, request: _find_by_token(view, request.hold_id, request.token).lease,
+    renews=lambda view, request: find_by_token(view, request.hold_id, request.token).lease,
     audit=Audit.NONE,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
     since=2,
 )
 def renew(context: Context, request: RenewHold) -> HoldRenewed:
     """Renew the lease of a hold and of its pool grants. Fails once the run has ended."""
-    hold = _find_by_token(context, request.hold_id, request.token)
+    hold = find_by_token(context, request.hold_id, request.token)
     if hold.state != HELD or hold.lease is None or not leases.live(context, hold.lease):
         raise leases.stale()
     runs.require_active(context, hold.scope_id)
@@ -156,7 +156,7 @@ def settle(context: Context, request: SettleHold) -> HoldSettled:
     an hour after the lease has expired, this replaces what the expiry charged. A retry succeeds for five minutes, and
     fails with CONFLICT if its amounts differ.
     """
-    hold = _find_by_token(context, request.hold_id, request.token)
+    hold = find_by_token(context, request.hold_id, request.token)
     used: dict[str, int] = {}
     cooldowns_ms = {}
     for units in request.quotas:
@@ -183,7 +183,7 @@ def settle(context: Context, request: SettleHold) -> HoldSettled:
 )
 def release(context: Context, request: ReleaseHold) -> HoldSettled:
     """Settle a hold of which nothing was used."""
-    hold = _find_by_token(context, request.hold_id, request.token)
+    hold = find_by_token(context, request.hold_id, request.token)
     return _settle(context, hold, holds.nothing_used(hold), transient=request.transient)
 
 
@@ -239,7 +239,7 @@ def _listed(hold: Hold, kind: str, field: str, name: str, seen: dict[str, int]) 
     return need
 
 
-def _find_by_token(view: View, hold_id: str, token: str) -> Hold:
+def find_by_token(view: View, hold_id: str, token: str) -> Hold:
     """Return a hold that its client has received, even if it has ended. Raises STALE_CLAIM."""
     hold = holds.find(view, hold_id)
     if hold is None or hold.lease is None or hold.lease.token != token or hold.state not in (HELD, EXPIRED, SETTLED):

@@ -17,7 +17,8 @@ all queues order holds alike, and holds cannot wait for each other in a cycle.
 The resources only wake a hold (`wait_queue.wake_hold`). It moves in a due item, which bounds the work of one operation
 and keeps the primitives from calling each other recursively.
 
-An EXPIRED or SETTLED hold outlives a purge of its run, because its client may still settle it.
+An EXPIRED or SETTLED hold outlives a purge of its run, because its client may still settle it. An EXPIRED one with a
+label is kept as long as its reservations, so that any client can find and settle it.
 """
 
 from collections.abc import Mapping
@@ -34,7 +35,7 @@ from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.leasing.wait_queue import WAITERS, Waiter
-from runstate_statemachine.primitives.budgets import spending
+from runstate_statemachine.primitives.budgets import reservations, spending
 from runstate_statemachine.primitives.holds import resources
 from runstate_statemachine.primitives.holds.resources import BUDGET, POOL, QUOTA, Need, Shortage
 from runstate_statemachine.primitives.pools import state as pools
@@ -45,6 +46,7 @@ from runstate_statemachine.schema.log_entry import Idempotency
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 from runstate_statemachine.tenancy import agent_limit
+from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 WAITING = "WAITING"
 READY = "READY"
@@ -75,6 +77,8 @@ class Hold(Record, frozen=True):
         run_purged: The hold has outlived its run.
         tentative: A refusal by a budget's key is not recorded.
         task_id: That of its waiters.
+        label: The name by which other clients find it.
+        note: What its client has left for them.
     """
 
     id: str
@@ -98,6 +102,8 @@ class Hold(Record, frozen=True):
     run_purged: bool | UnsetType = UNSET
     tentative: bool | UnsetType = UNSET
     task_id: str | UnsetType = UNSET
+    label: str | UnsetType = UNSET
+    note: str | UnsetType = UNSET
 
     def taken(self, kind: str) -> tuple[str, ...]:
         """Return the IDs of the grants (POOL) or reservations (BUDGET)."""
@@ -241,6 +247,13 @@ def renew(context: Context, hold: Hold, lease: Lease) -> Hold:
     return context.rows(HOLDS).put(replace(hold, lease=lease))
 
 
+def label(context: Context, hold: Hold, name: str, note: str) -> Hold:
+    """Let other clients find a HELD or EXPIRED hold."""
+    assert hold.state in (HELD, EXPIRED), hold
+    labelled = replace(hold, label=name, note=note)
+    return _end(context, labelled, EXPIRED) if hold.state == EXPIRED else context.rows(HOLDS).put(labelled)
+
+
 def settle(context: Context, hold: Hold, usage: Usage, returned: bytes) -> Hold:
     """Record what a HELD or EXPIRED hold used, and free the rest."""
     assert hold.state in (HELD, EXPIRED), hold
@@ -284,7 +297,10 @@ def _expire(context: Context, hold: Hold) -> None:
 
 
 def _end(context: Context, hold: Hold, state: str) -> Hold:
-    due_ms = context.lease_now_ms + RETENTION_MS[state]
+    retention_ms = RETENTION_MS[state]
+    if state == EXPIRED and hold.label is not UNSET:
+        retention_ms = effective_retention_ms(context, reservations.ENDED_RETENTION_MS)
+    due_ms = context.lease_now_ms + retention_ms
     ended = replace(hold, state=state, due_ms=due_ms, keyed=None, waiter_ids=(), wake_at_ms=None)
     return context.rows(HOLDS).put(ended)
 
@@ -334,14 +350,23 @@ WITHOUT_RUN: Ordered[Hold] = Ordered(
     group=lambda h: h.space if h.run_purged else None, order=lambda h: h.id, states=(EXPIRED, SETTLED)
 )
 HELD_IN_RUN: Ordered[Hold] = Ordered(group=lambda h: h.scope_id, order=lambda h: h.id, states=(HELD,), fixed=True)
+BY_LABEL: Ordered[Hold] = Ordered(
+    group=lambda h: (h.space, h.label) if h.label else None, order=lambda h: h.id, states=(HELD, EXPIRED)
+)
+
+
+def _weight(hold: Hold) -> int:
+    needs = sum(192 + len(need.name) + len(need.key or "") for need in hold.needs)
+    return 768 + needs + len(hold.label or "") + len(hold.note or "")
+
 
 HOLDS = Table(
     "holds",
     Hold,
     key=lambda h: h.id,
     space=lambda h: h.space,
-    weight=lambda h: 768 + sum(192 + len(need.name) + len(need.key or "") for need in h.needs),
-    indexes=(IN_RUN, WITHOUT_RUN, HELD_IN_RUN),
+    weight=_weight,
+    indexes=(IN_RUN, WITHOUT_RUN, HELD_IN_RUN, BY_LABEL),
     settled=lambda h: h.state in RETENTION_MS,
     due=(
         Due("holds.deadline", "lease", at=_deadline_ms, run=_on_deadline, lazy=True),
