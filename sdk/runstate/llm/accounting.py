@@ -90,7 +90,7 @@ class Ticket:
     """The hold of one call. Only the first outcome counts, from whichever thread it comes.
 
     The hold of a background response without usage is not settled. It expires, which charges the reservation in a way
-    that `correct` can replace.
+    that a retrieval can replace.
 
     Attributes:
         outcome: What the call is charged if it ends now.
@@ -121,7 +121,7 @@ class Ticket:
         self.admitted_at: float | None = None
         self.timeout_ms = account.timeout_ms
         self._ended = self._abandoned = self._is_whole = False
-        self._on_charged: Callable[[], object] | None = None  # set if a correction may follow
+        self._is_labelled = False
         self._pid = os.getpid()
         self._limits = account.limits.of(demand.model)
         self._estimator = account.estimators[demand.model]
@@ -136,6 +136,8 @@ class Ticket:
         """Return the worst-case price or, unless `strict`, that of a typical call if it is less."""
         if self._prices is None:
             return Price(0)
+        if self.demand.ceiling is not None:
+            return self._prices.price_of(self.demand, self.demand.ceiling)
         prices = [self._prices.bound(self.demand, estimator.worst_input(self.demand))]
         if not strict:
             typical = estimator.typical(self.demand)
@@ -148,7 +150,7 @@ class Ticket:
     def end_response(self, outcome: Outcome) -> None:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""
         self.outcome, self._is_whole = outcome, True
-        if outcome is UNKNOWN and not self._may_be_corrected():
+        if outcome is UNKNOWN and not self._is_labelled:
             charge = "their reservation" if self._stopped_at() is None else "an estimate"
             message = f"a response of model {self.demand.model!r} reported no usage; such calls are charged {charge}"
             self.account.warn_once(message, message)
@@ -156,13 +158,6 @@ class Ticket:
     def _stopped_at(self) -> PartialUsage | None:
         """Return the partial usage from which to estimate the charge, or None if the reservation is charged."""
         return self.partial() if self.partial and self.account.estimate_stopped and not self.background else None
-
-    def expect_correction(self, on_charged: Callable[[], object]) -> None:
-        """Note that a later request may call `correct`. `on_charged` is called once that has no more effect."""
-        self._on_charged = on_charged
-
-    def _may_be_corrected(self) -> bool:
-        return self._on_charged is not None and self._prices is not None
 
     def unpriced(self) -> list[str]:
         """Return the tools and options of the request that would make its charge an estimate."""
@@ -210,20 +205,6 @@ class Ticket:
             self._abandoned = True
             spawn_threadsafe(self._settle())
 
-    def correct(self, outcome: Outcome) -> None:
-        """Charge the usage that a later request has shown, unless the hold is settled. An outage is not raised."""
-        if self._pid != os.getpid():
-            return
-        if _native.thread_id() == private_loop().thread_id:  # as in `settle`
-            spawn_threadsafe(self._charge(outcome))
-        else:
-            run_sync(self._charge(outcome), shield=True)
-
-    async def acorrect(self, outcome: Outcome) -> None:
-        """Async version of `correct`."""
-        if self._pid == os.getpid():
-            await run_async(self._charge(outcome), shield=True)
-
     def _is_open(self) -> bool:
         return not (self._ended or self._abandoned) and self._pid == os.getpid()
 
@@ -232,6 +213,12 @@ class Ticket:
         self.abandon()
 
     # The rest runs on the private loop.
+
+    async def label(self, label: str, note: str) -> None:
+        """Let any process settle the hold, if it has money. See `Hold.label`."""
+        if self._prices is not None:
+            self._is_labelled = True
+            await self._hold.label(label, note)
 
     def send_postponed(self) -> asyncio.Task[None] | None:
         """See `Hold.send_postponed`."""
@@ -380,9 +367,8 @@ class Ticket:
     async def _settle(self) -> None:
         if self._ended:
             return
-        if self.outcome is UNKNOWN and self._may_be_corrected():
+        if self.outcome is UNKNOWN and self._is_labelled:
             self._end()
-            self.partial = self.reading_loop = None  # the ticket may be kept for days
             await self._hold.let_expire()
         else:
             await self._charge(self.outcome, postpone=self.is_recorded and self._is_whole)
@@ -393,8 +379,6 @@ class Ticket:
 
     async def _charge(self, outcome: Outcome, *, postpone: bool = False) -> None:
         self._end()
-        if self._on_charged is not None:
-            self._on_charged()
         if self._hold.lease.ended:
             return
         if not outcome.sent:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+from runstate._operations.durable.history.rules import HANDLER
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime import money
+from runstate._runtime.checking import refuse_in_check
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
 from runstate.llm.nesting import sending_for
-from runstate.llm.refusals import before_sending, was_not_sent
+from runstate.llm.refusals import before_sending, failing_job, was_not_sent
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Outcome, Usage
 from runstate.units import Amount, Duration, check_count, parse_duration
 
@@ -77,6 +80,18 @@ class MeteredCall:
         if self._entered:
             raise ConfigError("meter.call: its result covers one call; use a new meter.call(...) for each block")
         self._entered = True
+        refuse_in_check("uses meter.call")
+        routine = ROUTINE.get()
+        if (
+            routine is not None
+            and routine.number == HANDLER
+            and not routine.execution.store.origin.has_bare_meter_calls
+        ):
+            with before_sending():
+                raise failing_job(
+                    f"{self._ticket.account.label}: a durable job does not record meter.call, so each replay would pay "
+                    "again. Move it into a @runstate.step that returns the response."
+                )
         self._ticket.account.warn_if_unrecorded("meter.call")
 
     def _close(self, error: BaseException | None) -> None:
@@ -90,7 +105,7 @@ class MeteredCall:
         with before_sending():
             self._ticket.acquire()
         self._open = True
-        self._sending.enter_context(sending_for(self._ticket.account))
+        self._sending.enter_context(sending_for(self._ticket.account, is_block=True))
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
@@ -102,7 +117,7 @@ class MeteredCall:
         with before_sending():
             await self._ticket.aacquire()
         self._open = True
-        self._sending.enter_context(sending_for(self._ticket.account))
+        self._sending.enter_context(sending_for(self._ticket.account, is_block=True))
         return self
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:

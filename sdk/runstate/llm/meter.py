@@ -67,8 +67,9 @@ class Meter:
         refund: Whether unused tokens return to the quotas. Pass False if the provider counts `max_tokens`.
         stream_usage: Whether to add `stream_options.include_usage` to chat streams. If the server rejects it, the
             meter sends the original request too. Pass False to send only that.
-        unmetered: `"error"` refuses a request that the meter cannot account for, such as one to an unknown endpoint
-            or with a price that it would have to guess. `"warn"` sends it, and logs one warning.
+        unmetered: What happens to a request that the meter cannot account for. By default, a meter with a budget
+            refuses one that is known to be paid and that it cannot charge at all. `"error"` also refuses one to an
+            unknown endpoint, or with a price that it would have to guess. `"warn"` sends all, and logs one warning.
         timeout: The maximum wait for capacity, which the provider client's timeout does not include. Defaults to 10
             minutes.
         runstate: The client whose cluster and run to use. Defaults to that of the module-level functions, which
@@ -101,7 +102,7 @@ class Meter:
         estimate: Callable[[Mapping[str, Any]], tuple[int, int]] | None = None,
         refund: bool = True,
         stream_usage: bool = True,
-        unmetered: Literal["warn", "error"] = "warn",
+        unmetered: Literal["warn", "error"] | None = None,
         timeout: Duration | None = None,
         runstate: Runstate | None = None,
     ) -> None:
@@ -118,7 +119,7 @@ class Meter:
             raise ConfigError(f'reserve: must be "strict" or "estimate", not {reserve!r:.80}')
         if stopped_streams not in ("estimate", "reservation"):
             raise ConfigError(f'stopped_streams: must be "estimate" or "reservation", not {stopped_streams!r:.80}')
-        if unmetered not in ("warn", "error"):
+        if unmetered not in ("warn", "error", None):
             raise ConfigError(f'unmetered: must be "warn" or "error", not {unmetered!r:.80}')
         quotas = {"rpm": rpm, "tpm": tpm, "input_tpm": input_tpm, "output_tpm": output_tpm}
         limits = Limits(name, {**quotas, "concurrency": concurrency, "budget": budget}, models, budgets)
@@ -133,23 +134,24 @@ class Meter:
             timeout_ms=1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")),
             bypass=None if budgets == {} else BypassCheck(name),
         )
-        self._metering = Metering(self._account, estimate, stream_usage, unmetered == "error")
+        self._metering = Metering(self._account, estimate, stream_usage, unmetered)
 
-    def instrument(self, *urls: str, strict: bool = False) -> None:
+    def instrument(self, *urls: str, strict: bool | None = None) -> None:
         """Meter all calls of this process to some providers through httpx2 or httpx, and record those of durable jobs.
 
         This includes the clients that a framework builds, and those that exist already. It never changes where a
         request goes. A call through a metered client, an endpoint or a `call` block is left to that meter. If a meter
         of the same name instruments one of the servers, as after a reload, this one takes over all of its servers.
 
-        It warns of a model call that it sees but cannot charge, such as one through aiohttp, requests, urllib or
-        boto3. It cannot see gRPC, WebSockets or other processes.
+        If the meter has a budget, a paid call that it sees but cannot charge raises `ConfigError`, and fails its job
+        without a retry. Such calls use a WebSocket, aiohttp, requests, urllib or boto3, or an API that the meter does
+        not understand. Without a budget, it warns of them. It cannot see gRPC or other processes.
 
         Args:
             *urls: The base URLs of the providers. By default, it covers the known public providers, and the URLs in
                 variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
-            strict: Whether a model call that it sees but cannot charge raises `ConfigError`, also on other servers.
-                A durable job then fails without a retry. The meter stays strict until `uninstrument`.
+            strict: True refuses every model call that it cannot charge, also without a budget and on other servers,
+                until `uninstrument`. False only warns of them.
 
         Raises:
             ConfigError: A URL is invalid, a meter of another name instruments one of the servers, or the installed
@@ -158,9 +160,9 @@ class Meter:
         Example:
             runstate.llm.Meter("openai", rpm=500, budget="5").instrument()
         """
-        if not isinstance(strict, bool):
+        if not (strict is None or isinstance(strict, bool)):
             raise ConfigError(f"strict: must be True or False, not {strict!r:.80}")
-        instrument(replace(self._metering, refuses_missed=strict), urls)
+        instrument(replace(self._metering, strict=strict), urls)
 
     def uninstrument(self) -> None:
         """Undo every `instrument` of the meters with this name in this process, as at the end of a test."""
@@ -244,13 +246,15 @@ class Meter:
     def call(self, model: str, *, input_tokens: int, max_output_tokens: int | None = None) -> MeteredCall:
         """Meter one call of any provider, as a `with` or `async with` block.
 
+        In a durable job, it must be inside a step, because a replay would otherwise pay again.
+
         Args:
             model: The model's name, which selects its prices and limits.
             input_tokens: The size of the input. Pass an upper bound to make the budget strict.
             max_output_tokens: The output limit of the request. Without one, the model's largest output is reserved.
 
         Raises:
-            ConfigError: An argument is invalid, or the model has no price.
+            ConfigError: An argument is invalid, the model has no price, or a durable job has no step around the block.
 
         Example:
             with meter.call("gemini-2.5-flash", input_tokens=1200, max_output_tokens=500) as call:

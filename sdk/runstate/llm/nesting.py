@@ -17,6 +17,7 @@ from runstate.llm.refusals import before_sending
 class _Sending:
     account: Account
     is_instrumented: bool
+    is_block: bool
     is_open: bool = True  # a task that inherits the mark can outlive its block
 
 
@@ -24,9 +25,9 @@ _SENDING: ContextVar[_Sending | None] = ContextVar("runstate_sending", default=N
 
 
 @contextmanager
-def sending_for(account: Account, *, is_instrumented: bool = False) -> Iterator[None]:
-    """Surround the sending of a call that a meter has admitted."""
-    mark = _Sending(account, is_instrumented)
+def sending_for(account: Account, *, is_instrumented: bool = False, is_block: bool = False) -> Iterator[None]:
+    """Surround the sending of a call that a meter has admitted. `is_block` says that `Meter.call` has."""
+    mark = _Sending(account, is_instrumented, is_block)
     try:
         with setting(_SENDING, mark):
             yield
@@ -38,6 +39,12 @@ def is_metered() -> bool:
     """Return whether a meter has admitted the caller's request."""
     mark = _SENDING.get()
     return mark is not None and mark.is_open
+
+
+def is_in_block() -> bool:
+    """Return whether a `Meter.call` block charges the caller's request."""
+    mark = _SENDING.get()
+    return mark is not None and mark.is_open and mark.is_block
 
 
 def is_instrumented_by(account: Account) -> bool:

@@ -329,7 +329,7 @@ def _parse_rates(rates: object, what: str) -> dict[str, int]:
 
 def _custom_cost(given: Mapping[str, int], usage: Usage) -> Price:
     tokens = {
-        "input": usage.input_tokens - usage.cache_read_tokens - usage.cache_write_tokens,
+        "input": usage.input_tokens + usage.input_characters - usage.cache_read_tokens - usage.cache_write_tokens,
         "output": usage.output_tokens,
         "cache_read": usage.cache_read_tokens,
         "cache_write": usage.cache_write_tokens - usage.cache_write_1h_tokens - usage.cache_write_12h_tokens,

@@ -39,7 +39,7 @@ _HARMLESS = re.compile(
 _FREE = re.compile(
     _HARMLESS.pattern + r"|/(cancel|threads|threads/[^/]+/messages)$|:cancel$"
     # A deployment or a gateway's prefix can have one of these names.
-    r"|/(files|uploads|conversations|assistants)"
+    r"|/(files|uploads|conversations|assistants|vector_stores)"
     r"(?!.*/(completions|responses|compact|embeddings|interactions|v1/messages)/?$|.*/models?/)(/|$)"
 )
 # The meter does not understand these model APIs. Those of Vercel's gateway, images and audio have paths that no other

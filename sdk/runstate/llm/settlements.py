@@ -83,10 +83,12 @@ class Terms:
 
     def _billed(self, billed: Usage, cost: int | None, *, estimated: bool = False) -> Fields:
         usage = billed.total()
-        ran = usage.input_tokens or usage.output_tokens
+        ran = usage.input_tokens or usage.output_tokens or usage.audio_seconds or usage.input_characters
         if ran and not estimated:
             self.estimator.record(self.demand, usage)
         priced = self.prices.price_of(self.demand, billed, cost) if self.prices and ran else Price(cost or 0)
+        if ran and self.demand.ceiling is not None and self.reserved.amount and not priced.amount:
+            raise ValueError(f"model {self.demand.model!r} has no price for its {' and '.join(usage.counts())}")
         for name in priced.unpriced:
             model = self.demand.model or billed.model or "unknown"
             message = f"{name!r} in a call of model {model!r} has no known price; such charges are estimates"

@@ -6,7 +6,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-Api = Literal["chat", "responses", "embeddings", "messages", "gemini", "gemini_embeddings", "interactions", "converse"]
+Api = Literal[
+    "chat",
+    "responses",
+    "embeddings",
+    "messages",
+    "gemini",
+    "gemini_embeddings",
+    "interactions",
+    "converse",
+    "images",
+    "audio",
+]
 
 
 @dataclass(frozen=True)
@@ -31,6 +42,7 @@ class Demand:
         cloud: The genai-prices ID of the cloud whose kind of path the URL has, whatever its host.
         marks_cache: The request marks a part of its input for the prompt cache.
         server: The host and any port of its URL, or None for a call that is metered by hand.
+        ceiling: The most that a call for an image or for audio can use. It replaces the bounds on tokens.
         credential: What identifies the caller to that server. Only a salted hash of it leaves the process.
         files: The number of images, documents and recordings in the input.
         searches: The most searches that the request allows, or 1 if it sets no limit.
@@ -54,6 +66,7 @@ class Demand:
     cloud: str | None = None
     marks_cache: bool = False
     server: str | None = None
+    ceiling: Usage | None = None
     credential: str = field(default="", repr=False)
     files: int = 0
     searches: int = 1
@@ -97,6 +110,8 @@ class Usage:
     output_video_tokens: int = 0
     web_searches: int = 0
     storage_searches: int = 0
+    audio_seconds: int = 0
+    input_characters: int = 0
     model: str | None = None
     variant: Mapping[str, str] = field(default_factory=dict)
     parts: tuple[Usage, ...] = ()

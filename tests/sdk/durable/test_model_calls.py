@@ -6,7 +6,7 @@ import os
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext, suppress
 from decimal import Decimal
 
 import httpx2
@@ -17,6 +17,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import RetryLater, Runstate, StepContent, TaskFailedError, step
 from runstate._operations.billing import holds
 from runstate._operations.durable.history import store
+from runstate._operations.durable.history.upcast import Origin
 from runstate._transport.http import HttpClient
 from runstate.llm import Meter
 from tests.sdk.durable.scene import define
@@ -410,18 +411,34 @@ def test_nested_meters_record_a_call_once(client, name):
         assert (job.result(HANG_SECONDS), len(job.steps())) == (200, 1)
 
 
-@pytest.mark.parametrize("in_step", [False, True])
-def test_warns_about_a_call_that_is_not_recorded(client, name, caplog, in_step):
+@pytest.mark.parametrize("place", ["handler", "step", "older job"])
+def test_a_call_by_hand_needs_a_step(client, name, caplog, monkeypatch, place):
     meter = Meter(name, rpm=100, runstate=client)
+    paid = []
 
     def generate(_):
-        with meter.call("gpt-4o", input_tokens=10):
-            pass
+        with suppress(runstate.ConfigError), meter.call("gpt-4o", input_tokens=10):
+            paid.append(1)
 
-    queue = client.queue(name, runstate.step(generate) if in_step else generate, durable=True)
-    with serving(client):
+    if place == "older job":
+        monkeypatch.setattr(Origin, "has_bare_meter_calls", True)
+    queue = client.queue(name, runstate.step(generate) if place == "step" else generate, durable=True)
+    refusal = pytest.raises(runstate.TaskFailedError, match=r"each replay would pay again.*runstate.step")
+    with serving(client), refusal if place == "handler" else nullcontext():
         queue.send(1).result(HANG_SECONDS)
-    assert ("does not record meter.call" in caplog.text) is not in_step
+    assert len(paid) == (place != "handler")
+    assert ("so each restart repeats it" in caplog.text) is (place == "older job")
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_only_an_older_job_makes_a_paid_call_that_its_budget_misses(client, name, monkeypatch, is_older):
+    monkeypatch.setattr(Origin, "has_uncharged_calls", is_older)
+    provider = httpx2.MockTransport(lambda _: httpx2.Response(200))
+    http = Meter(name, budget=1, runstate=client).client(transport=provider)
+    film = runstate.step(lambda _: http.post("http://provider.test/v1/videos").status_code, name="film")
+    job = client.queue(name, film, durable=True).send(1)
+    with serving(client), nullcontext() if is_older else pytest.raises(runstate.TaskFailedError, match="are refused"):
+        job.result(HANG_SECONDS)
 
 
 def test_warns_of_a_call_in_a_thread_without_the_handlers_context(client, name, caplog):

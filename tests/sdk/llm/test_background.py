@@ -1,4 +1,4 @@
-"""A background response is charged its reservation until this process sees its usage."""
+"""A background response is charged its reservation until any process sees its usage."""
 
 import asyncio
 import pickle  # noqa: TID251  users hand meters to other processes
@@ -10,7 +10,6 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate.llm import Meter
-from runstate.llm.adapters import background
 from runstate.testing import server
 from tests.sdk.llm.conftest import Cluster
 from tests.sdk.llm.test_charges import HOST, client_of, event, streaming
@@ -23,12 +22,6 @@ QUEUED = {"id": "resp_1", "model": "research", "background": True, "status": "qu
 DONE = {**QUEUED, "status": "completed", "usage": {"input_tokens": 60_000, "output_tokens": 30_000}}
 RESERVATION, BILL = Decimal("0.16708"), Decimal("1.8")
 PATH = "/v1/responses/resp_1"
-
-
-@pytest.fixture(autouse=True)
-def _nothing_remembered():
-    yield
-    background._pending.clear()
 
 
 def send(meter, method, path, reply, **options):
@@ -47,7 +40,7 @@ def spending(cluster, **query):
     return httpx2.get(url, params=query, headers=headers, trust_env=False, timeout=HANG_SECONDS).json()["spending"]
 
 
-@pytest.mark.parametrize("seconds", [0, 600, 7200], ids=["at once", "after its lease", "after its hold"])
+@pytest.mark.parametrize("seconds", [0, 600, 6 * 86_400], ids=["at once", "after its lease", "after six days"])
 def test_a_retrieval_corrects_the_charge_once(seconds, caplog):
     with server() as memory:
         cluster = Cluster(memory)
@@ -58,10 +51,10 @@ def test_a_retrieval_corrects_the_charge_once(seconds, caplog):
         memory.advance(min(seconds, 60))
         memory.advance(seconds)
         assert cluster.money() == ((RESERVATION, 0) if seconds else (0, RESERVATION))
-        for _ in range(2):
-            assert send(meter, "GET", PATH, DONE).json() == DONE
+        other = cluster.meter(prices=PRICES, concurrency=1, runstate=memory.client())
+        for each in (other, meter):
+            assert send(each, "GET", PATH, DONE).json() == DONE
             assert cluster.money() == (BILL, 0)
-    assert not background._pending
     assert not [record for record in caplog.records if record.name == "runstate"]
 
 
@@ -138,18 +131,14 @@ def test_a_retrieval_corrects_an_interaction(cluster, stream):
     assert cluster.money() == (BILL, 0)
 
 
-def test_the_oldest_of_too_many_responses_keeps_its_reservation(cluster, monkeypatch, caplog):
-    monkeypatch.setattr(background, "PENDING_MAX", 1)
-    meter = cluster.meter(prices=PRICES)
-    for name in ("resp_1", "resp_2"):
-        create(meter, {**QUEUED, "id": name})
-    for name in ("resp_1", "resp_2"):
-        send(meter, "GET", f"/v1/responses/{name}", {**DONE, "id": name})
-    cluster.server.advance(60)
-    assert cluster.money() == (RESERVATION + BILL, 0)
-    assert "background responses were not retrieved" in caplog.text
+def test_a_retrieval_charges_the_prices_of_the_request_and_corrects_its_tokens(cluster):
+    options = {"prices": {"alias": PRICES["research"]}, "output_tpm": 10_000}
+    send(cluster.meter(**options), "POST", "/v1/responses", QUEUED, json={**REQUEST, "model": "alias"})
+    send(cluster.meter(**options, runstate=cluster.server.client()), "GET", PATH, DONE)
+    assert cluster.money() == (BILL, 0)
+    assert cluster.quota("output_tpm")["remaining"] == 0
 
 
-def test_a_meter_without_a_budget_settles_at_once_and_remembers_nothing(cluster, settlements):
+def test_a_meter_without_a_budget_settles_at_once(cluster, settlements):
     create(Meter("llm", tpm=30_000, runstate=cluster.rs))
-    assert (len(settlements), len(background._pending)) == (1, 0)
+    assert len(settlements) == 1

@@ -41,7 +41,7 @@ def post(url, body=REQUEST):
 
 @pytest.mark.parametrize(("library", "call"), [("requests, urllib or boto3", with_urllib), ("aiohttp", with_aiohttp)])
 def test_another_library_is_reported_once_and_refused_if_strict(provider, meter, caplog, library, call):
-    meter.instrument(provider.url)
+    meter.instrument(provider.url, strict=False)
     call(provider.url)
     call(provider.url)
     (warning,) = caplog.messages
@@ -79,7 +79,7 @@ def test_another_library_passes_quietly_if_a_meter_charges_it(cluster, provider,
     ],
 )
 def test_a_call_that_cannot_be_charged_is_reported_and_refused_if_strict(meter, caplog, url, body, cause):
-    meter.instrument()
+    meter.instrument(strict=False)
     post(url, body)
     assert [cause in message for message in caplog.messages] == [True]
     meter.instrument(strict=True)
@@ -140,7 +140,7 @@ def test_a_further_server_goes_to_the_default_meter_unless_another_names_it(clus
     [
         ({"budgets": {"customers": {"limit": "5", "by": "customer"}}}, CHAT, "gpt-4o", "has no such tag"),
         ({}, CHAT, "private", "price"),
-        ({"unmetered": "error"}, "/v1/images/generations", "gpt-image-1", "is not metered"),
+        ({"unmetered": "error"}, "/v1/images/generations", "dall-e-3", "is not metered"),
     ],
     ids=["without the tag", "without a price", "unmetered"],
 )

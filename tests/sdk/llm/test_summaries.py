@@ -45,9 +45,10 @@ def test_a_response_shows_its_text_and_tool_calls(case, has_bom):
     assert not any(call.kwargs for call in outbox.add.call_args_list), "no text is reset"
 
 
-def test_every_format_has_a_case_with_and_without_streaming():
-    assert {case["api"] for case in SUMMARIES if "json" in case} == set(FORMATS)
-    assert {case["api"] for case in SUMMARIES if "json" not in case} == {api for api in FORMATS if "embed" not in api}
+def test_every_recorded_format_has_a_case_with_and_without_streaming():
+    recorded = set(FORMATS) - {"images", "audio"}
+    assert {case["api"] for case in SUMMARIES if "json" in case} == recorded
+    assert {case["api"] for case in SUMMARIES if "json" not in case} == {api for api in recorded if "embed" not in api}
 
 
 @pytest.mark.parametrize("odd", [None, True, 7, "text", [], [None, [1]], {}, {"type": {}, "index": []}], ids=repr)

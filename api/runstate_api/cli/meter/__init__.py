@@ -54,7 +54,7 @@ def register(commands: Commands) -> None:
     options.add_argument(
         "--reserve",
         choices=("estimate", "strict"),
-        default="estimate",
+        default="strict",
         help="reserve a call's expected or worst-case price (default: %(default)s)",
     )
     options.add_argument(
@@ -66,8 +66,7 @@ def register(commands: Commands) -> None:
     options.add_argument(
         "--unmetered",
         choices=("warn", "error"),
-        default="warn",
-        help="send or refuse a request that the meter cannot account for (default: %(default)s)",
+        help="send or refuse every request that the meter cannot account for (default: refuse those known to be paid)",
     )
     options.add_argument("--timeout", type=duration, metavar="DURATION", help="longest wait of a call (default: 10m)")
     add_connection_options(meter, of_space=True)

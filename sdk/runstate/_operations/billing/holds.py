@@ -87,6 +87,16 @@ class Hold:
         """Release in the background. Suits the `undelivered` argument of `run_async` and `run_sync`."""
         self._end("release", {})
 
+    async def label(self, label: str, note: str) -> None:
+        """Let any process find the hold by `label`, and settle it. See `settle` for failures."""
+        acquisition = self._acquisition
+        body = {"token": acquisition.response["token"], "label": label, "note": note}
+
+        async def send(_: bool) -> None:
+            await acquisition.space.request("POST", f"{acquisition.path}/label", body)
+
+        await end_in_time(partial(send_charge, send, f"failed to label the hold of {self.lease.label}"))
+
     async def let_expire(self) -> None:
         """Free the slots now, and stop renewing the lease. A later `settle` corrects what its expiry charged."""
         space = self._acquisition.space

@@ -85,7 +85,7 @@ def classify(
     listed = (error, error.__cause__ if isinstance(error, errors.OnceFailedError) else None)
     is_final = (
         unstorable
-        or _FINAL in vars(error)
+        or any(_FINAL in vars(each) for each in (error, *inner))
         or any(isinstance(each, (errors.NonRetryableError, *non_retryable)) for each in listed)
         # A cycle of results recurs, unlike one that involves the timed waits for slots or claims.
         or (isinstance(error, errors.DeadlockError) and not isinstance(error, errors.TimeoutError))

@@ -10,8 +10,9 @@ from typing import Any
 
 from runstate._runtime import clock
 from runstate.llm.accounting import Ticket
-from runstate.llm.adapters.background import Retrieval, remember
+from runstate.llm.adapters.background import Retrieval, alabel, label
 from runstate.llm.readers import BodyReader
+from runstate.llm.usage import UNKNOWN
 
 
 @cache
@@ -37,25 +38,36 @@ class _Body:
         self._response = response
         self._reader = reader
         self._ticket = ticket
-        self._to_remember = ticket if isinstance(ticket, Ticket) and ticket.background else None
+        self._to_label = ticket if isinstance(ticket, Ticket) and ticket.background else None
         ticket.partial = reader.partial
         ticket.idle_since = clock.monotonic()
         weakref.finalize(self, ticket.abandon)
 
-    def _read(self, chunk: bytes | None) -> bytes:
+    def _feed(self, chunk: bytes | None) -> bytes:
         """Return the bytes to pass on for a chunk, or for the end of the body."""
         passed = self._reader.finish() if chunk is None else self._reader.feed(chunk)
-        if self._to_remember and (response_id := self._reader.response_id):
-            remember(self._to_remember, response_id)  # at once, since a retrieval can overtake the end of a stream
-            self._to_remember = None
         self._ticket.outcome = self._reader.outcome
-        if chunk is None or self._reader.done:
-            self._ticket.end_response(self._reader.outcome)
         return passed
+
+    def _needs_label(self) -> Ticket | None:
+        """Return the ticket of a background response once, as soon as its ID is known and before the caller has it."""
+        if self._to_label is None or not self._reader.response_id or self._reader.outcome is not UNKNOWN:
+            return None
+        ticket = self._to_label
+        self._to_label = None
+        return ticket
 
 
 class SyncBody(_Body):
     """Reads from the provider when the caller reads."""
+
+    def _read(self, chunk: bytes | None) -> bytes:
+        passed = self._feed(chunk)
+        if ticket := self._needs_label():
+            label(ticket, self._reader.response_id)
+        if chunk is None or self._reader.done:
+            self._ticket.end_response(self._reader.outcome)
+        return passed
 
     def __iter__(self) -> Iterator[bytes]:
         ticket = self._ticket
@@ -104,19 +116,27 @@ class AsyncBody(_Body):
         self._task = asyncio.create_task(self._read_ahead())
         self._task.add_done_callback(self._on_done)
 
+    async def _read(self, chunk: bytes | None) -> bytes:
+        passed = self._feed(chunk)
+        if ticket := self._needs_label():
+            await alabel(ticket, self._reader.response_id)
+        if chunk is None or self._reader.done:
+            self._ticket.end_response(self._reader.outcome)
+        return passed
+
     async def _read_ahead(self) -> None:
         ticket = self._ticket
         last: bytes | Exception
         try:
             async for chunk in self._response.aiter_bytes():
                 ticket.idle_since = clock.monotonic()
-                passed = self._read(chunk)
+                passed = await self._read(chunk)
                 if self._reader.done:
                     await ticket.asettle()
                 is_taken = bool(passed) and self._chunks.empty() and self.offer(passed)
                 if passed and not is_taken:
                     self._chunks.put_nowait(passed)
-            last = self._read(None)
+            last = await self._read(None)
         except Exception as error:
             last = error
         await ticket.asettle()

@@ -12,9 +12,10 @@ from runstate.llm.adapters.bodies import with_body, without
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.formats import rate_limits
 from runstate.llm.formats.fields import Json
+from runstate.llm.formats.media import MediaRequest
 from runstate.llm.readers import BodyReader, reader_for
 from runstate.llm.refusals import was_not_sent
-from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Api
+from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Api, Outcome
 
 SIGNED_TIMEOUT_MS = 240_000  # AWS rejects a signature after five minutes
 
@@ -32,19 +33,25 @@ class Exchange:
 
     reader: BodyReader
 
-    def __init__(self, http: Any, metering: Metering, api: Api, request: Any, body: Json) -> None:
+    def __init__(
+        self, http: Any, metering: Metering, api: Api, request: Any, body: Json, media: MediaRequest | None = None
+    ) -> None:
         """`body` is the request's parsed content. Raises ConfigError."""
         if not body:
             raise ConfigError(
                 f"{metering.account.label}: failed to read the body of POST {request.url.path}, so it was not sent; "
                 "send an uncompressed JSON object"
             )
-        self.ticket = metering.ticket(api, str(request.url), body, request.content, request.headers)
+        if media is None:
+            self.ticket = metering.ticket(api, str(request.url), body, request.content, request.headers)
+        else:
+            self.ticket = metering.media_ticket(media, str(request.url), request.headers)
+        self._known = Outcome(media.ceiling) if media is not None and media.is_exact else None
         self.request = request
         self._original = request
         self._metering = metering
         self.on_event: Callable[[Json], None] | None = None
-        self._http, self._api, self._streams = http, api, bool(body.get("stream"))
+        self._http, self._api, self._streams = http, api, body.get("stream", "false") not in ("false", False, None)
         signed = requests.is_signed(request.headers, request.url.query.decode("latin-1"))
         if signed:
             self.ticket.timeout_ms = min(self.ticket.timeout_ms, SIGNED_TIMEOUT_MS)
@@ -83,8 +90,14 @@ class Exchange:
         if was_not_sent(error) or isinstance(error, tuple(getattr(self._http, name) for name in _NOT_SENT)):
             self.ticket.outcome = NOT_SENT
 
-    def note_rejection(self, response: Any, content: bytes = b"") -> None:
-        if response.status_code == 429:
+    def needs_body(self, response: Any) -> bool:
+        """Return whether the response's body decides the charge. Otherwise its status does."""
+        return response.is_success and self._known is None
+
+    def note_status(self, response: Any, content: bytes = b"") -> None:
+        if response.is_success and self._known is not None:
+            self.ticket.outcome = self._known
+        elif response.status_code == 429:
             self.ticket.outcome = rate_limits.rate_limited(response.headers, content)
         else:  # a 303 says that the work was done, and that its result is elsewhere
             self.ticket.outcome = UNKNOWN if response.status_code == 303 else REJECTED

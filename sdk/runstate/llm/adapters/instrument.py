@@ -21,9 +21,10 @@ from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.adapters import other_libraries
 from runstate.llm.adapters.clients import LIBRARIES
-from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.metering import WEBSOCKETS, Metering
 from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
 from runstate.llm.nesting import is_metered
+from runstate.llm.paid import is_model_socket, is_paid_host, is_paid_post
 from runstate.llm.refusals import before_sending
 from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, further_paths_on
 
@@ -47,7 +48,8 @@ def instrument(metering: Metering, urls: Sequence[str]) -> None:
     if not _install():
         raise ConfigError("instrument: failed to import httpx2 or httpx; install the provider's client, or httpx2")
     own = {covered: other for covered, other in _instrumented.copy().items() if other.account in accounts}
-    metering = replace(metering, refuses_missed=any(each.refuses_missed for each in (metering, *own.values())))
+    if any(each.strict for each in own.values()):
+        metering = replace(metering, strict=True)
     _instrumented.update(dict.fromkeys((*own, coverage), metering))
     IDLE_METERS.add(metering.account.label)
 
@@ -83,7 +85,7 @@ def guard_checks() -> None:
 
 def _install() -> bool:
     """Hook the libraries that are installed, and return whether there are any."""
-    other_libraries.observe(_observe_other_library)
+    other_libraries.observe(_observe_other_library, _observe_socket)
     found = False
     for name in LIBRARIES:
         try:
@@ -139,7 +141,10 @@ class _Interceptor:
     def _find_meter(self, request: Any) -> Metering | None:
         """Return the meter of a request. If it has none although it calls a model, report that."""
         url = request.url
-        server = (url.host, url.port or (443 if url.scheme == "https" else 80))
+        server = (url.host, url.port or (443 if url.scheme in ("https", "wss") else 80))
+        if other_libraries.is_handshake(request.headers):
+            _observe_socket(server, url.path)
+            return None
         content = self._content(request)
         if server not in ENDPOINTS:
             found = _covering(server, url.path, lambda: bool(content and requests.is_model_call(url.path, content)))
@@ -195,11 +200,29 @@ def _observe_other_library(server: Server, path: str, library: str, remedy: str)
         found = None
         if server not in ENDPOINTS:
             found = _covering(server, path, partial(requests.is_model_call, path, None))
-        is_provider = found is not None or (is_checking() and (_DEFAULT.paths_on(server) or further_paths_on(server)))
+        is_provider = found is not None or _is_checked_provider(server)
         if is_provider and requests.is_model_path(path):
-            _report(found, server, cause, remedy)
+            _report(found, server, cause, remedy, is_covered=True)
+        elif is_provider and is_paid_post(server[0], path):
+            _report(found, server, cause, "Wrap them in meter.call(...)", is_covered=True)
         else:
             _report_if_model_call(found or _expecting(server), server, path, None, cause, remedy)
+
+
+def _observe_socket(server: Server, path: str) -> None:
+    """Report a WebSocket to a provider, or to a model on another server. An endpoint answers it with a refusal."""
+    if not (_instrumented or is_checking()) or is_metered() or server in ENDPOINTS:
+        return
+    with before_sending():
+        found = _covering(server, path, partial(is_model_socket, path))
+        if found is not None or _is_checked_provider(server):
+            _report(found, server, *WEBSOCKETS, is_covered=True)
+        elif is_model_socket(path):
+            _report(_expecting(server), server, *WEBSOCKETS)
+
+
+def _is_checked_provider(server: Server) -> bool:
+    return is_checking() and bool(_DEFAULT.paths_on(server) or further_paths_on(server))
 
 
 def _expecting(server: Server) -> Metering | None:
@@ -207,7 +230,7 @@ def _expecting(server: Server) -> Metering | None:
     if server in ENDPOINTS:
         return None
     meters = _instrumented.copy()
-    return next((each for each in meters.values() if each.refuses_missed), meters.get(_DEFAULT))
+    return next((each for each in meters.values() if each.strict), meters.get(_DEFAULT))
 
 
 def _report_if_model_call(
@@ -223,8 +246,10 @@ def _report_if_model_call(
         _report(metering, server, cause, remedy)
 
 
-def _report(metering: Metering | None, server: Server, cause: str, remedy: str) -> None:
+def _report(metering: Metering | None, server: Server, cause: str, remedy: str, *, is_covered: bool = False) -> None:
+    """A server that no meter covers may be free, such as a local one."""
     host, port = server
     refuse_in_check(f"makes a model call to {host} that no meter records")
     if metering is not None:
-        metering.report_missed(host if port in (80, 443) else f"{host}:{port}", cause, remedy)
+        name = host if port in (80, 443) else f"{host}:{port}"
+        metering.report_missed(name, cause, remedy, is_paid=is_covered or is_paid_host(host))

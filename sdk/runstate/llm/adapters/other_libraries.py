@@ -1,4 +1,4 @@
-"""Show an observer the POST requests of aiohttp and `http.client`, which the meter cannot charge, before they are sent.
+"""Show an observer the POST requests and WebSocket handshakes that the meter cannot charge, before they are sent.
 
 urllib, urllib3, requests and botocore all send through `http.client`. The hooks are never removed, since a tracer may
 have wrapped them.
@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import http.client
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, wraps
+from importlib import import_module, metadata
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -18,6 +20,7 @@ import aiohttp
 from runstate.llm.servers import Server, server_of
 
 Observer = Callable[[Server, str, str, str], None]  # takes the server, the path, the library and the remedy
+SocketObserver = Callable[[Server, str], None]  # takes the server and the path
 
 _AIOHTTP = ("aiohttp", "Pass their client meter.async_client(), or send them to meter.endpoint()")
 _HTTP_CLIENT = ("requests, urllib or boto3", "Send them to meter.endpoint(), or pass a boto3 client to meter.attach()")
@@ -31,10 +34,20 @@ def expect_attached_request(url: str) -> None:
 
 
 @cache
-def observe(observer: Observer) -> None:
-    """Install the hooks. An error that `observer` raises stops the request."""
+def observe(observer: Observer, sockets: SocketObserver) -> None:
+    """Install the hooks. An error that an observer raises stops the request."""
     _hook_http_client(observer)
-    _hook_aiohttp(observer)
+    _hook_aiohttp(observer, sockets)
+    with suppress(ImportError):
+        _hook_websockets(sockets)
+    with suppress(ImportError, AttributeError):
+        metadata.version("websocket-client")  # or `websocket` could be one of the program's own modules
+        _hook_websocket_client(sockets)
+
+
+def is_handshake(headers: Any) -> bool:
+    """Return whether a request opens a WebSocket. `headers` must ignore case."""
+    return bool(headers.get("upgrade", "").lower() == "websocket")
 
 
 def _hook_http_client(observer: Observer) -> None:
@@ -61,7 +74,7 @@ def _target(connection: Any, url: str) -> tuple[Server, str]:
     return (host.lower(), connection._tunnel_port or connection.port), url.partition("?")[0]
 
 
-def _hook_aiohttp(observer: Observer) -> None:
+def _hook_aiohttp(observer: Observer, sockets: SocketObserver) -> None:
     create = aiohttp.ClientRequest.__init__
 
     @wraps(create)
@@ -69,5 +82,33 @@ def _hook_aiohttp(observer: Observer) -> None:
         if method.upper() == "POST":
             observer((url.host or "", url.port), url.path, *_AIOHTTP)
         create(request, method, url, *args, **kwargs)
+        if is_handshake(request.headers):
+            sockets((url.host or "", url.port), url.path)
 
     aiohttp.ClientRequest.__init__ = create_observed  # type: ignore[method-assign, assignment]
+
+
+def _hook_websockets(sockets: SocketObserver) -> None:
+    """The clients of OpenAI and Google use this library. Its threads, asyncio and trio share one protocol."""
+    protocol_class = import_module("websockets.client").ClientProtocol
+    connect = protocol_class.connect
+
+    @wraps(connect)
+    def connect_observed(protocol: Any) -> Any:
+        uri = getattr(protocol, "uri", None) or protocol.wsuri  # before version 15
+        sockets((uri.host, uri.port), uri.path or "/")
+        return connect(protocol)
+
+    protocol_class.connect = connect_observed
+
+
+def _hook_websocket_client(sockets: SocketObserver) -> None:
+    socket_class = import_module("websocket").WebSocket
+    connect = socket_class.connect
+
+    @wraps(connect)
+    def connect_observed(socket: Any, url: str, **options: Any) -> Any:
+        sockets(server_of(url.replace("ws", "http", 1)), urlsplit(url).path or "/")
+        return connect(socket, url, **options)
+
+    socket_class.connect = connect_observed

@@ -16,11 +16,13 @@ from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body
 from runstate.llm.adapters.embeddings import EmbeddingCall, is_step_embedding
 from runstate.llm.adapters.exchanges import Exchange
-from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.metering import WEBSOCKETS, Metering
+from runstate.llm.adapters.other_libraries import is_handshake
 from runstate.llm.adapters.replay import RecordedCall
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.formats.fields import object_at, parse
-from runstate.llm.nesting import is_instrumented_by, sending_for
+from runstate.llm.formats.media import is_media_path, read_request
+from runstate.llm.nesting import is_in_block, is_instrumented_by, sending_for
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
 from runstate.verbs.owners import check_job, warn_if_late, warn_if_unrecorded
@@ -29,6 +31,11 @@ from runstate.verbs.owners import check_job, warn_if_late, warn_if_unrecorded
 def _may_be_metered(request: Any) -> bool:
     """Return whether the meter needs the body of a request. Others, such as uploads, are never buffered."""
     return request.method == "POST" and requests.api_of(request.url.path) is not None
+
+
+def _is_media(request: Any) -> bool:
+    """Return whether a request is for an image or for audio, and no `Meter.call` block charges it."""
+    return request.method == "POST" and is_media_path(request.url.path) and not is_in_block()
 
 
 class _Transport:
@@ -62,18 +69,26 @@ class _Transport:
             self._metering.account.warn_if_unrecorded(effect, alternative)
 
     def _exchange(self, request: Any) -> Exchange | None:
-        if request.method != "POST":
-            return None
+        url = request.url
         with before_sending():
+            if request.method != "POST":
+                if is_handshake(request.headers) and not is_in_block():
+                    self._metering.report_missed(url.netloc.decode(), *WEBSOCKETS, is_paid=True)
+                return None
+            if _is_media(request):
+                content_type = request.headers.get("content-type", "")
+                if media := read_request(url.path, request.content, content_type, requests.deployment_of(url.path)):
+                    return Exchange(self._http, self._metering, media.api, request, media.fields, media)
             content = request.content if _may_be_metered(request) else None
-            api = self._metering.api_of(request.url.host, request.url.path, content)
+            api = self._metering.api_of(url.host, url.path, content)
             if api is None:
                 return None
             return Exchange(self._http, self._metering, api, request, object_at(parse(request.content)))
 
     def _watch(self, request: Any, response: Any, stream_class: Any) -> Any:
         """Return the response to a request that is not metered. If it is a retrieval, its body corrects a charge."""
-        retrieval = retrieval_of(self._metering.account, request.method, request.url.path)
+        address = f"{request.url.scheme}://{request.url.host}{request.url.path}"
+        retrieval = retrieval_of(self._metering.account, request.method, address)
         if retrieval is None or not response.is_success:
             return response
         streams = request.url.params.get("stream") == "true"
@@ -92,6 +107,8 @@ class MeteredTransport(_Transport):
             request.read()
             if (recorded := self._recorded(request, blocking=True)) is not None:
                 return run_blocking(recorded.run(self._send))
+        elif _is_media(request):
+            request.read()
         self._note_unrecorded(request)
         if (exchange := self._exchange(request)) is not None:
             return self._send(exchange)
@@ -104,11 +121,11 @@ class MeteredTransport(_Transport):
             response = self._forward(exchange.request)
             if exchange.may_reject_change(response) and exchange.undo_change(response.read()):
                 response = self._forward(exchange.request)
-            if response.is_success:
+            if exchange.needs_body(response):
                 return exchange.observe(response, derive(SyncBody, self._http.SyncByteStream))
-            exchange.note_rejection(response)
+            exchange.note_status(response)
             if response.status_code == 429:
-                exchange.note_rejection(response, response.read())
+                exchange.note_status(response, response.read())
         except BaseException as error:
             exchange.note_error(error)
             exchange.ticket.settle()
@@ -140,6 +157,8 @@ class AsyncMeteredTransport(_Transport):
             await request.aread()
             if (recorded := self._recorded(request, blocking=False)) is not None:
                 return await recorded.run(self._send)
+        elif _is_media(request):
+            await request.aread()
         self._note_unrecorded(request)
         if (exchange := self._exchange(request)) is not None:
             return await self._send(exchange)
@@ -153,11 +172,11 @@ class AsyncMeteredTransport(_Transport):
             response = await self._forward(exchange.request)
             if exchange.may_reject_change(response) and exchange.undo_change(await response.aread()):
                 response = await self._forward(exchange.request)
-            if response.is_success:
+            if exchange.needs_body(response):
                 return exchange.observe(response, derive(AsyncBody, self._http.AsyncByteStream))
-            exchange.note_rejection(response)
+            exchange.note_status(response)
             if response.status_code == 429:
-                exchange.note_rejection(response, await response.aread())
+                exchange.note_status(response, await response.aread())
         except BaseException as error:
             exchange.note_error(error)
             await exchange.ticket.asettle()

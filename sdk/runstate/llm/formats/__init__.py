@@ -1,6 +1,6 @@
 """The providers' API formats. Each module describes requests, and reads usage from responses and streams."""
 
-from runstate.llm.formats import chat, converse, embeddings, gemini, interactions, messages, responses
+from runstate.llm.formats import chat, converse, embeddings, gemini, interactions, media, messages, responses
 from runstate.llm.formats.base import Format
 from runstate.llm.usage import Api
 
@@ -13,4 +13,6 @@ FORMATS: dict[Api, Format] = {
     "gemini_embeddings": embeddings.GEMINI,
     "interactions": interactions.FORMAT,
     "converse": converse.FORMAT,
+    "images": media.IMAGES,
+    "audio": media.AUDIO,
 }

@@ -1,7 +1,6 @@
 /** Decides what each call needs, and acquires it in one hold. */
 
-import { refusals } from '../codes.js';
-import { BudgetExceededError, ConfigError, NonRetryableError, NotFoundError } from '../errors.js';
+import { BudgetExceededError, ConfigError, NotFoundError } from '../errors.js';
 import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
@@ -20,7 +19,7 @@ import { undated } from './model-names.js';
 import type { Price, Prices } from './prices.js';
 import { explainRefusal, explainUnlimited, WaitCheck } from './reservations.js';
 import { forgetStored } from './stored-limits.js';
-import { Ticket } from './ticket.js';
+import { type BillingTerms, Ticket } from './ticket.js';
 import type { Demand } from './usage.js';
 
 const MODEL_CHARACTERS = 256;
@@ -68,18 +67,18 @@ export class Accountant {
     this.#run.space.session.warnOnce(`${this.label}: ${message}`, `${this.label}: ${key}`);
   }
 
-  /** Warns of a model call that the meter cannot charge. If `refusesMissed`, also throws and fails the job. */
-  reportMissed(server: string, cause: string, remedy: string, refusesMissed: boolean): void {
-    idleMeters.clear();
-    const outcome = refusesMissed ? 'are refused under strict: true' : 'are neither limited nor charged';
-    const message = `the model calls to ${server} ${outcome}, because ${cause}. ${remedy}.`;
-    this.warnOnce(message); // a client may hide the error
-    if (!refusesMissed) return;
-    const refusal = new ConfigError(`${this.label}: ${message}`);
-    refusals.set(refusal, refusal);
-    // No retry helps, and the job must not succeed without the call.
-    routines.getStore()?.execution.end.stop(new NonRetryableError(refusal.message));
-    throw refusal;
+  get space(): Space {
+    return this.#run.space;
+  }
+
+  /** Returns what prices a call that any process has admitted. */
+  async pricing(demand: Demand): Promise<Omit<BillingTerms, 'demand' | 'resources'>> {
+    return {
+      quote: await this.#prices.quote(demand),
+      estimator: this.#estimators.getOrInsertComputed(demand.model, () => new Estimator()),
+      refund: this.#policy.refund,
+      warnOnce: this.warnOnce.bind(this),
+    };
   }
 
   /** Warns if a call bypasses the limits of its model because it names none. If `refusesMissed`, throws instead. */
@@ -144,6 +143,7 @@ export class Accountant {
     const expected = tokens ?? estimator.expected(demand, refund);
     const price = (from: Estimator, reserve = this.#policy.reserve): Price => {
       if (quote === undefined) return FREE;
+      if (demand.ceiling) return quote.priceOf({ counts: demand.ceiling });
       const prices = [quote.bound(from.worstInput(demand))];
       if (reserve === 'estimate') {
         const typical = from.typical(demand);

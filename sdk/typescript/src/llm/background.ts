@@ -1,36 +1,88 @@
-/** Remembers the background responses of this process, so that a later request can correct their charges. */
+/**
+ * Lets any process charge a background response, whose usage only a later request shows.
+ *
+ * Its hold gets a label in the cluster, and expires, which charges the reservation. A retrieval finds the hold by that
+ * label, and settles it. Both SDKs compute the same labels and notes.
+ */
 
 import { unescape } from 'node:querystring';
+import { ConflictError } from '../errors.js';
+import { hashArguments } from '../keys.js';
+import { sendCharge } from '../operations/background-retry.js';
+import type { Settlement } from '../operations/billing/holds.js';
+import type { Wire } from '../transport/routes.js';
+import type { Accountant } from './accounting.js';
 import { FORMATS } from './formats/index.js';
-import type { Ticket } from './ticket.js';
-import type { Api } from './usage.js';
+import { measure } from './requests.js';
+import { billed, type Ticket } from './ticket.js';
+import type { Api, Billed, Demand } from './usage.js';
 
-export const PENDING_MAX = 10_000;
+/** By the end of a quota's name. The other quotas count requests. */
+const TOKEN_QUOTAS = new Map([
+  ['tpm', 'tpm'],
+  ['input_tpm', 'inputTpm'],
+  ['output_tpm', 'outputTpm'],
+] as const);
 
-/** By the meter's label and the response's ID, oldest first. */
-const pending = new Map<string, Ticket>();
+/** The parts of a request that set its price. */
+type Note = Required<Pick<Demand, 'model' | 'variant' | 'unreported'>>;
 
-/** Keeps the ticket of a background response until it is charged for good, or is the oldest of too many. */
-export function remember(label: string, ticket: Ticket, responseId: string): void {
-  const key = JSON.stringify([label, responseId]);
-  ticket.expectCorrection(() => pending.delete(key));
-  pending.set(key, ticket);
-  if (pending.size <= PENDING_MAX) return;
-  const [oldestKey, oldest] = pending.entries().next().value!;
-  pending.delete(oldestKey);
-  oldest.warnOnce(
-    `over ${PENDING_MAX} background responses were not retrieved; the oldest stay charged their reservation`,
-  );
+/** A request that gets or cancels a response. */
+export interface Retrieval {
+  api: Api;
+  /** The URL at which the response was created. */
+  url: string;
+  responseId: string;
 }
 
-/** Returns the call if a request gets or cancels a response that a meter of this name remembers. */
-export function retrievalOf(label: string, method: string, url: string): { api: Api; ticket: Ticket } | undefined {
-  if (pending.size === 0 || !['GET', 'POST'].includes(method)) return undefined;
-  const path = url.replace(/[?#].*/s, '');
+/** Labels the hold of a background response. An outage is not thrown. */
+export function label(accountant: Accountant, ticket: Ticket, responseId: string): Promise<void> {
+  const { model, variant = {}, unreported = [] } = ticket.demand;
+  return ticket.label(labelOf(accountant, responseId), JSON.stringify({ model, variant, unreported } satisfies Note));
+}
+
+function labelOf(accountant: Accountant, responseId: string): string {
+  return hashArguments([accountant.label, responseId]);
+}
+
+export function retrievalOf(method: string, href: string): Retrieval | undefined {
+  const parsed = URL.parse(href);
+  if (parsed === null || !['GET', 'POST'].includes(method)) return undefined;
+  const url = `${parsed.protocol}//${parsed.hostname}${unescape(parsed.pathname)}`;
   for (const api of Object.keys(FORMATS) as Api[]) {
-    const id = FORMATS[api].retrieval?.exec(path)?.[1];
-    const ticket = id === undefined ? undefined : pending.get(JSON.stringify([label, unescape(id)]));
-    if (ticket !== undefined) return { api, ticket };
+    const responseId = FORMATS[api].retrieval?.exec(url)?.[1];
+    if (responseId !== undefined) return { api, url: url.slice(0, url.lastIndexOf(`/${responseId}`)), responseId };
   }
   return undefined;
+}
+
+/** Charges the usage that a retrieval has shown, unless its hold is settled. An outage is not thrown. */
+export function correct(accountant: Accountant, retrieval: Retrieval, outcome: Billed): Promise<void> {
+  const { space } = accountant;
+  const failure = `${accountant.label}: failed to charge the usage of response ${retrieval.responseId}`;
+  return sendCharge(space, failure, async () => {
+    const { hold } = await space.call('POST /holds/find', {
+      body: { label: labelOf(accountant, retrieval.responseId) },
+    });
+    if (hold === null) return;
+    const body = { ...(await settlement(accountant, retrieval, hold, outcome)), token: hold.token };
+    await space.call('POST /holds/{holdId}/settle', { params: { holdId: hold.holdId }, body }).catch((error) => {
+      if (!(error instanceof ConflictError)) throw error; // or another retrieval has settled it, at other prices
+    });
+  });
+}
+
+async function settlement(
+  accountant: Accountant,
+  { api, url }: Retrieval,
+  hold: Wire<'LabelledHold'>,
+  outcome: Billed,
+): Promise<Settlement> {
+  const demand = { ...measure(api, url, {}, ''), ...(JSON.parse(hold.note) as Note) };
+  const quotas = Object.keys(hold.quotas).map((name) => ({
+    name,
+    option: TOKEN_QUOTAS.get(name.split(':').at(-1) as 'tpm') ?? ('rpm' as const),
+  }));
+  const resources = { quotas, budgets: hold.budgets.map((name) => ({ name })) };
+  return billed({ ...(await accountant.pricing(demand)), demand, resources }, Object.values(hold.quotas), outcome);
 }

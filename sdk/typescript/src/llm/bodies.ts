@@ -9,14 +9,14 @@ import type { Reader } from './readers.js';
  * The call is settled before the caller gets the last event, the end of the body or an error.
  *
  * @param settle Charges `reader.outcome`. `complete` is whether the provider has ended its response.
- * @param onRead Called after the reader has got each part of the body.
+ * @param onRead Called after the reader has got each part of the body. That part waits for its promise.
  */
 export function observeBody(
   source: ReadableStream<Uint8Array>,
   reader: Reader,
   settle: (complete: boolean) => Promise<void>,
   signal: AbortSignal | undefined,
-  onRead?: () => void,
+  onRead?: () => Promise<void> | undefined,
 ): ReadableStream<Uint8Array> {
   const upstream = source.getReader();
   let cancelled = false;
@@ -38,7 +38,8 @@ export function observeBody(
         if (cancelled) return;
         done = next.done;
         const bytes = next.done ? reader.finish() : reader.feed(next.value);
-        onRead?.();
+        const waiting = onRead?.();
+        if (waiting) await waiting;
         if (done || reader.done) await settle(true);
         if (cancelled) return;
         if (bytes.length > 0) controller.enqueue(bytes);

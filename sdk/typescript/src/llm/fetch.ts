@@ -12,16 +12,19 @@ import { describeError } from '../runtime/log.js';
 import { hasJobOrRun } from '../verbs/current-run.js';
 import { checkRequest, warnIfLate, warnIfUnrecorded } from '../verbs/owners.js';
 import type { Accountant } from './accounting.js';
-import { remember, retrievalOf } from './background.js';
+import { correct, label, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
 import { embedInStep, isStepEmbedding } from './embeddings.js';
 import type { TokenEstimate } from './estimates.js';
 import { copyOf } from './fetch-arguments.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
+import { isMediaPath, type MediaRequest, readRequest } from './formats/media.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { remedyFor } from './guesses.js';
 import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
+import { type MissedSettings, refuses, reportMissed } from './missed.js';
 import { currentSender, sendingFor } from './nesting.js';
+import { isPaidPost } from './paid.js';
 import { credentialOf } from './pauses.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
@@ -30,6 +33,7 @@ import { type ModelRequest, RecordedCall, type Recorder } from './replay.js';
 import { identify } from './request-identity.js';
 import {
   apiOf,
+  deploymentOf,
   effectOf,
   isSigned,
   lacksStreamUsage,
@@ -49,17 +53,14 @@ const SIGNED_TIMEOUT_MS = 240_000; // AWS rejects a signature after five minutes
 const NOT_CONNECTED =
   /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|^UNABLE_TO_VERIFY/;
 
-export interface FetchSettings {
+export interface FetchSettings extends MissedSettings {
   send: typeof fetch | undefined;
   /** Whether the requests come from the hook of `instrument`. */
   isInstrumented?: boolean;
-  /** Whether a request must be charged or refused, as under `instrument({ strict: true })`. */
-  refusesMissed?: boolean;
   /** Whether the requests go to one of the further servers, whose calls some histories lack. */
   isFurther?: boolean;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;
-  refuseUnmetered: boolean;
   timeoutMs: number | undefined;
 }
 
@@ -81,7 +82,7 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
     const secrets = routine ? secretsOf(url, init?.headers ?? request?.headers) : [];
     secrets.forEach((secret) => routine!.execution.secrets.add(secret));
     const watch = (response: Response): Response =>
-      watchRetrieval(accountant.label, method, url, response, signalOf(init, request));
+      watchRetrieval(accountant, method, url, response, signalOf(init, request));
     if (method !== 'POST') {
       if (routine && URL.canParse(url)) noteUnrecorded(accountant, method, unescape(new URL(url).pathname));
       return watch(await forward(accountant, settings, input, init));
@@ -113,24 +114,25 @@ function noteUnrecorded(accountant: Accountant, method: string, path: string, al
   if (effect !== undefined) accountant.warnIfUnrecorded(effect, alternative);
 }
 
-/** Returns the response. If it is a remembered background response, the usage in its body corrects the charge. */
+/** Returns the response. If it is a background response, the usage in its body corrects the charge. */
 function watchRetrieval(
-  label: string,
+  accountant: Accountant,
   method: string,
   url: string,
   response: Response,
   signal: AbortSignal | undefined,
 ): Response {
-  const retrieval = retrievalOf(label, method, url);
+  const retrieval = retrievalOf(method, url);
   if (retrieval === undefined || !response.ok || response.body === null) return response;
   const streams = /[?&]stream=true\b/.test(url);
   const reader = readerFor(retrieval.api, response.headers.get('content-type') ?? '', streams, false);
-  const correct = async (): Promise<void> => {
+  let charging: Promise<void> | undefined;
+  const settle = async (): Promise<void> => {
     const { outcome } = reader;
     // An error without usage does not show that the call was free: the provider may have worked for a long time.
-    if (outcome.kind === 'billed' && outcome !== REJECTED) await retrieval.ticket.correct(outcome);
+    if (outcome.kind === 'billed' && outcome !== REJECTED) await (charging ??= correct(accountant, retrieval, outcome));
   };
-  return withBody(response, observeBody(response.body, reader, correct, signal));
+  return withBody(response, observeBody(response.body, reader, settle, signal));
 }
 
 function signalOf(init: RequestInit | undefined, request: Request | undefined): AbortSignal | undefined {
@@ -143,7 +145,9 @@ interface Admitted {
   ticket: Ticket;
   streams: boolean;
   /** The body, if the meter changed it to ask for the usage. */
-  changed: string | undefined;
+  changed?: string | undefined;
+  /** The outcome of a success, if the request alone shows it. */
+  known?: Outcome | undefined;
 }
 
 /** One POST request. */
@@ -152,8 +156,10 @@ class Exchange {
   sent = false;
   readonly #url: URL;
   readonly #path: string;
-  /** Whether its path is that of a supported API. Any other request is sent at once, with the caller's arguments. */
+  /** Whether its path is that of an API that a durable job records. */
   readonly #mayBeMetered: boolean;
+  /** Whether `meter.call` charges it, unless it is such a call. */
+  readonly #isInBlock = currentSender()?.isBlock === true;
   #headers: Headers;
   #signal: AbortSignal | undefined;
   #api: Api | undefined;
@@ -172,9 +178,14 @@ class Exchange {
     this.#url = new URL(request?.url ?? (input as string | URL));
     this.#path = unescape(this.#url.pathname);
     this.#mayBeMetered = apiOf(this.#path) !== undefined;
-    if (this.#mayBeMetered) [this.input, this.init] = copyOf(input, init);
+    if (this.#mayBeMetered || this.#isPaid) [this.input, this.init] = copyOf(input, init);
     this.#headers = new Headers(this.init?.headers ?? request?.headers);
     this.#signal = signalOf(init, request);
+  }
+
+  /** Whether it is known to cost money. A request that is not is sent at once, with the caller's arguments. */
+  get #isPaid(): boolean {
+    return !this.#isInBlock && isPaidPost(this.#url.hostname, this.#path);
   }
 
   /** Like `run`, unless the history of a durable job has the response. */
@@ -226,7 +237,8 @@ class Exchange {
     let admitted: Admitted | undefined;
     try {
       if (this.#mayBeMetered) admitted = await this.#admit();
-      else this.#checkUnmetered();
+      else if (this.#isPaid) admitted = await this.#admitPaid();
+      else this.#checkUnmetered(false);
     } catch (error) {
       this.#signal?.throwIfAborted();
       if (error instanceof RunstateError) return refuse(error, this.#api);
@@ -255,7 +267,7 @@ class Exchange {
   async #mustUndoChange(response: Response): Promise<boolean> {
     if (![400, 422].includes(response.status) || wasNotSent(response)) return false;
     if (!rejectsStreamUsage(await textOf(response))) return false;
-    const isRefused = this.settings.refuseUnmetered;
+    const isRefused = this.settings.unmetered === 'error';
     const outcome = isRefused ? "fails under unmetered: 'error'" : 'is sent again without it';
     this.accountant.warnOnce(
       `${this.#url.host} rejects \`stream_options\`, which the meter adds to learn a stream's usage, so each such ` +
@@ -270,7 +282,7 @@ class Exchange {
     const [url, path, headers] = [this.#url, this.#path, this.#headers];
     const content = await this.#readContent();
     const api = (this.#api = apiOf(path, content));
-    if (api === undefined) return void this.#checkUnmetered();
+    if (api === undefined) return this.#admitPaid();
     const body = this.#body ?? objectAt(parse(content));
     if (!isSet(body)) {
       const failure = `failed to read the body of POST ${path}, so it was not sent`;
@@ -280,10 +292,11 @@ class Exchange {
     warnIfUnrecorded(`a call of ${accountant.label}`);
     if (hasJobOrRun() && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);
-    accountant.checkNamed(demand, settings.refusesMissed === true);
+    accountant.checkNamed(demand, settings.strict === true);
     const signed = isSigned(headers, url);
     const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;
-    if (settings.refuseUnmetered) await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));
+    if (settings.unmetered === 'error')
+      await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));
     const ticket = await accountant.admit(demand, {
       tokens: settings.estimate && checkEstimate(settings.estimate, body),
       timeoutMs: Math.min(settings.timeoutMs ?? defaultTimeoutMs(headers), signed ? SIGNED_TIMEOUT_MS : Infinity),
@@ -294,18 +307,44 @@ class Exchange {
     return { api, ticket, streams, changed };
   }
 
-  #checkUnmetered(): void {
+  /** Like `#admit`, for a paid request to another API. Only some for images and audio can be charged. */
+  async #admitPaid(): Promise<Admitted | undefined> {
+    const { accountant, settings } = this;
+    const media = isMediaPath(this.#path) ? await this.#readMedia() : undefined;
+    if (media === undefined) return void this.#checkUnmetered(await accountant.hasBudget());
+    const { api, fields, ceiling } = media;
+    const demand = { ...demandOf(api, this.#url, fields, '', this.#headers), ceiling };
+    if (settings.unmetered === 'error') await this.#checkAccountable(demand, {}, false);
+    const timeoutMs = settings.timeoutMs ?? defaultTimeoutMs(this.#headers);
+    const ticket = await accountant.admit(demand, { timeoutMs, signal: this.#signal });
+    const known = media.isExact ? ({ kind: 'billed', usage: { counts: ceiling } } as const) : undefined;
+    return { api, ticket, streams: String(fields.stream) === 'true', known };
+  }
+
+  async #readMedia(): Promise<MediaRequest | undefined> {
+    const given = this.init?.body ?? this.request?.body;
+    const deployment = deploymentOf(this.#path);
+    if (given instanceof FormData) return readRequest(this.#path, given, deployment);
+    this.#content ??= await readBody(given);
+    const content = new Response(this.#content, { headers: this.#headers });
+    const isForm = this.#headers.get('content-type')?.startsWith('multipart/');
+    const body: unknown = await (isForm ? content.formData() : content.json()).catch(() => undefined);
+    return readRequest(this.#path, body instanceof FormData ? body : objectAt(body), deployment);
+  }
+
+  #checkUnmetered(evadesBudget: boolean): void {
+    const { accountant, settings } = this;
     const path = paidEndpoint(this.#url.hostname, this.#path);
-    if (path === undefined) return;
+    if (path === undefined || this.#isInBlock) return;
     idleMeters.clear();
     currentJob()?.throwIfEnded();
-    if (this.settings.refusesMissed) {
-      const cause = `the meter does not understand POST ${path}`;
-      this.accountant.reportMissed(this.#url.hostname, cause, 'Wrap them in meter.call', true);
-    }
     const cause = `POST ${path} is not metered`;
-    if (this.settings.refuseUnmetered) throw this.#refusal(cause, 'Send it with another client, in meter.call');
-    this.accountant.warnOnce(`${cause}, so its usage is not limited or charged; use meter.call`);
+    if (settings.unmetered === 'error' && !settings.strict) throw this.#refusal(cause, 'Wrap it in meter.call');
+    if (refuses(settings, evadesBudget)) {
+      const why = { cause: `the meter cannot tell the cost of POST ${path}`, remedy: 'Wrap them in meter.call' };
+      reportMissed(accountant, settings, this.#url.hostname, why, evadesBudget);
+    }
+    accountant.warnOnce(`${cause}, so its usage is not limited or charged; use meter.call`);
   }
 
   async #checkAccountable(demand: Demand, body: Json, lacksUsage: boolean): Promise<void> {
@@ -344,9 +383,9 @@ class Exchange {
   }
 
   /** Returns the response with a body that settles the call when it ends. */
-  async #observe(response: Response, { api, ticket, streams, changed }: Admitted): Promise<Response> {
+  async #observe(response: Response, { api, ticket, streams, changed, known }: Admitted): Promise<Response> {
     ticket.pauseFor(exhaustedSeconds(response.headers) ?? 0);
-    if (response.body === null) return ticket.settle(UNKNOWN).then(() => response);
+    if (known || response.body === null) return ticket.settle(known ?? UNKNOWN).then(() => response);
     const reader = readerFor(api, response.headers.get('content-type') ?? '', streams, changed !== undefined);
     this.#recorder?.onReader(reader);
     const settle = (complete: boolean): Promise<void> => {
@@ -358,12 +397,12 @@ class Exchange {
     };
     let awaitsId = ticket.background;
     // This does not wait for the end of a stream, which a retrieval can overtake.
-    const rememberId = (): void => {
-      if (!awaitsId || reader.responseId === '') return;
+    const labelHold = (): Promise<void> | undefined => {
+      if (!awaitsId || reader.responseId === '' || reader.outcome !== UNKNOWN) return undefined;
       awaitsId = false;
-      remember(this.accountant.label, ticket, reader.responseId);
+      return label(this.accountant, ticket, reader.responseId);
     };
-    return withBody(response, observeBody(response.body, reader, settle, this.#signal, rememberId));
+    return withBody(response, observeBody(response.body, reader, settle, this.#signal, labelHold));
   }
 }
 

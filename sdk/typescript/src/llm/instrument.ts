@@ -18,19 +18,15 @@ import type { Accountant } from './accounting.js';
 import { copies, type Copy } from './copies.js';
 import { type FetchSettings, meteredFetch } from './fetch.js';
 import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
+import { reportMissed, type Why } from './missed.js';
 import { currentSender } from './nesting.js';
 import { observe } from './other-libraries.js';
+import { isModelSocket, isPaidHost, isPaidPost } from './paid.js';
 import { refuse } from './refusals.js';
 import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from './requests.js';
 import { checkUrl, Coverage, endpoints, furtherPathsOn } from './servers.js';
 
 const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
-
-/** Why a model call is not charged, and what to do about it. */
-interface Why {
-  cause: string;
-  remedy: string;
-}
 
 const UNKNOWN_SERVER: Why = {
   cause: 'instrument() does not know that server',
@@ -39,6 +35,10 @@ const UNKNOWN_SERVER: Why = {
 const EARLIER_FETCH: Why = {
   cause: 'their client does not use the instrumented fetch',
   remedy: 'Call instrument() before the client is created, in a module that you import first, or pass it meter.fetch',
+};
+const WEBSOCKETS: Why = {
+  cause: 'the meter cannot read a WebSocket',
+  remedy: "Use the provider's HTTP API, or open the socket in meter.call",
 };
 
 /** One call of `instrument`. */
@@ -53,6 +53,7 @@ interface Outgoing {
   origin: string;
   path: string;
   method: string;
+  upgrade: string | null;
   body: Partial<AsyncIterable<Uint8Array>> | null;
 }
 
@@ -88,8 +89,8 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
   }
   entries.push({ accountant, coverage, settings });
   const own = entries.filter((each) => accountants.includes(each.accountant));
-  const refusesMissed = own.some((each) => each.settings.refusesMissed);
-  own.forEach((each) => Object.assign(each, { accountant, settings: { ...settings, refusesMissed } }));
+  const strict = own.some((each) => each.settings.strict) || settings.strict;
+  own.forEach((each) => Object.assign(each, { accountant, settings: { ...settings, strict } }));
   copies.add(THIS_COPY);
   idleMeters.add(accountant.label);
   watchRequests();
@@ -170,7 +171,7 @@ async function sendUncovered(inner: typeof fetch, url: URL, args: FetchArguments
 /** Returns the meter that expects every model call to be metered, because it is strict or names no server. */
 function expecting({ origin }: URL): Entry | undefined {
   if (endpoints.has(origin)) return undefined;
-  return entries.find(({ settings }) => settings.refusesMissed) ?? entries.find(({ coverage }) => coverage.isDefault);
+  return entries.find(({ settings }) => settings.strict) ?? entries.find(({ coverage }) => coverage.isDefault);
 }
 
 /** Reports a POST that has no meter, if it calls a model. `why` applies to a supported API. */
@@ -187,14 +188,35 @@ function reportBypass(url: URL, content: string | undefined, why: Why): void {
   const path = unescape(url.pathname);
   const covered = covering(url, () => isModelCall(path, content))[0];
   const found = endpoints.has(url.origin) ? undefined : covered;
-  const isProvider = found !== undefined || (isChecking() && new Coverage([]).pathsOn(url).length > 0);
-  if (isProvider && isModelPath(path)) report(found, url, why);
-  else reportIfModelCall(found ?? expecting(url), url, content, why);
+  const isProvider = found !== undefined || isCheckedProvider(url);
+  if (isProvider && isModelPath(path)) report(found, url, why, true);
+  else if (isProvider && isPaidPost(url.hostname, path)) {
+    report(found, url, { ...why, remedy: why === EARLIER_FETCH ? why.remedy : 'Wrap them in meter.call' }, true);
+  } else reportIfModelCall(found ?? expecting(url), url, content, why);
 }
 
-function report(entry: Entry | undefined, url: URL, { cause, remedy }: Why): void {
+/** Reports a WebSocket to a provider, or to a model on another server. An endpoint answers it with a refusal. */
+function reportSocket(url: URL): void {
+  if ((entries.length === 0 && !isChecking()) || currentSender() || endpoints.has(url.origin)) return;
+  const path = unescape(url.pathname);
+  const [found] = covering(url, () => isModelSocket(path));
+  if (found !== undefined || isCheckedProvider(url)) report(found, url, WEBSOCKETS, true);
+  else if (isModelSocket(path)) report(expecting(url), url, WEBSOCKETS);
+}
+
+function isCheckedProvider(url: URL): boolean {
+  return isChecking() && new Coverage([]).pathsOn(url).length > 0;
+}
+
+/** A server that no meter covers may be free, such as a local one. */
+function report(entry: Entry | undefined, url: URL, why: Why, isCovered = false): void {
   refuseInCheck(`makes a model call to ${url.hostname} that no meter records`);
-  entry?.accountant.reportMissed(url.host, cause, remedy, entry.settings.refusesMissed === true);
+  if (entry === undefined) return;
+  const { accountant, settings } = entry;
+  const isPaid = isCovered || isPaidHost(url.hostname);
+  // These hooks cannot wait for the cluster, so a budget that only the cluster has applies from a later call on.
+  if (isPaid && !accountant.hadBudget) accountant.hasBudget().catch(() => {});
+  reportMissed(accountant, settings, url.host, why, isPaid && accountant.hadBudget);
 }
 
 /** Starts to look for the model calls that have passed no meter. */
@@ -203,6 +225,7 @@ export function watchRequests(): void {
   isWatching = true;
   subscribe('undici:request:create', (message) => inspect((message as { request: Outgoing }).request));
   observe((url, library) => {
+    if (library === 'websocket') return reportSocket(url);
     if (!isUnmetered(url)) return;
     const remedy = 'Pass their client meter.fetch, or send them to meter.endpoint';
     reportBypass(url, undefined, { cause: `instrument() cannot meter ${library}`, remedy });
@@ -212,14 +235,19 @@ export function watchRequests(): void {
 /** Returns whether a POST may be a model call that is neither metered nor reported, although someone expects that. */
 function isUnmetered(url: URL): boolean {
   if ((entries.length === 0 && !isChecking()) || url.pathname.includes(CLUSTER_PATHS)) return false;
-  return !currentSender() && inspected.getStore() !== url.href && mayCallModel(unescape(url.pathname));
+  if (currentSender() || inspected.getStore() === url.href) return false;
+  const path = unescape(url.pathname);
+  return mayCallModel(path) || isPaidPost(url.hostname, path);
 }
 
 function inspect(request: Outgoing): void {
-  if (request.method !== 'POST' || !URL.canParse(request.path, request.origin)) return;
+  const isHandshake = request.upgrade === 'websocket';
+  if ((request.method !== 'POST' && !isHandshake) || !URL.canParse(request.path, request.origin)) return;
   const url = new URL(request.path, request.origin);
-  if (!isUnmetered(url)) return;
-  const check = AsyncResource.bind((content?: string) => reportBypass(url, content, EARLIER_FETCH));
+  if (!isHandshake && !isUnmetered(url)) return;
+  const check = AsyncResource.bind((content?: string) =>
+    isHandshake ? reportSocket(url) : reportBypass(url, content, EARLIER_FETCH),
+  );
   if (isChecking() && request.body?.[Symbol.asyncIterator]) {
     request.body = checked(request.body as AsyncIterable<Uint8Array>, check);
     return;

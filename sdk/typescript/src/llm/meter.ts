@@ -6,8 +6,11 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import type { Amount } from '../money.js';
+import { HANDLER } from '../operations/durable/history/rules.js';
 import { interruptible } from '../operations/durable/state/regions.js';
+import { routines } from '../operations/durable/state/routines.js';
 import { currentJob } from '../operations/job-context.js';
+import { refuseInCheck } from '../runtime/checking.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
 import { type ProviderUrls, withEndpoint } from './endpoint.js';
@@ -19,7 +22,7 @@ import { hookLangChain } from './langchain.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { sendingFor } from './nesting.js';
 import { Prices, type PricesEntry } from './prices.js';
-import { unsent } from './refusals.js';
+import { failingJob, unsent } from './refusals.js';
 
 const OPTIONS = [
   'budgets',
@@ -70,8 +73,9 @@ export interface MeterOptions extends MeterLimits {
    */
   streamUsage?: boolean | undefined;
   /**
-   * `'error'` refuses a request that the meter cannot account for, such as one to an unknown endpoint or with a tool that
-   * has no price. `'warn'`, the default, sends it and logs one warning.
+   * What happens to a request that the meter cannot account for. By default, a meter with a budget refuses one that is
+   * known to be paid and that it cannot charge at all. `'error'` also refuses one to an unknown endpoint, or with a price
+   * that it would have to guess. `'warn'` sends all, and logs one warning.
    */
   unmetered?: 'warn' | 'error' | undefined;
   /**
@@ -88,8 +92,8 @@ export interface MeterOptions extends MeterLimits {
 
 export interface InstrumentOptions {
   /**
-   * Whether a model call that the meter sees but cannot charge is refused with `ConfigError`, also on other servers. A
-   * durable job then fails without a retry. The meter stays strict until `uninstrument`.
+   * True refuses every model call that the meter cannot charge, also without a budget and on other servers, until
+   * `uninstrument`. False only warns of them.
    */
   strict?: boolean | undefined;
 }
@@ -131,7 +135,8 @@ export class Meter {
     }
     const reserve = checkChoice(options.reserve, ['strict', 'estimate'], 'reserve');
     const stoppedStreams = checkChoice(options.stoppedStreams, ['estimate', 'reservation'], 'stoppedStreams');
-    const unmetered = checkChoice(options.unmetered, ['warn', 'error'], 'unmetered');
+    const unmetered =
+      options.unmetered === undefined ? undefined : checkChoice(options.unmetered, ['warn', 'error'], 'unmetered');
     if (provider !== undefined) checkName(provider, 'provider');
     checkCallback(estimate, 'estimate');
     checkCallback(options.fetch, 'fetch');
@@ -141,7 +146,7 @@ export class Meter {
     const policy = { refund, reserve, estimateStopped: stoppedStreams === 'estimate' };
     this.#accountant = new Accountant(`meter '${name}'`, run, limits, prices, policy);
     this.#timeoutMs = timeout === undefined ? undefined : timeoutMs(timeout);
-    const settings = { estimate, streamUsage, refuseUnmetered: unmetered === 'error', timeoutMs: this.#timeoutMs };
+    const settings = { estimate, streamUsage, unmetered, timeoutMs: this.#timeoutMs };
     this.fetch = meteredFetch(this.#accountant, { ...settings, send: options.fetch });
     const send = options.fetch ?? forwardingFetch((message) => this.#accountant.warnOnce(message));
     this.#forward = meteredFetch(this.#accountant, { ...settings, send });
@@ -156,8 +161,9 @@ export class Meter {
    * where a request goes. A call through a meter's `fetch`, `endpoint` or `call` is left to that meter. If a meter of the
    * same name instruments one of the servers, as after a reload, this one takes over all of its servers.
    *
-   * It warns of a model call that it sees but cannot charge, such as one through axios, node-fetch or the AWS SDK. It
-   * cannot see gRPC, WebSockets, other threads or other processes.
+   * If the meter has a budget, a paid call that it sees but cannot charge is refused with `ConfigError`, which fails its
+   * job without a retry. Such calls use a WebSocket, axios, node-fetch or the AWS SDK, or an API that the meter does not
+   * understand. Without a budget, it warns of them. It cannot see gRPC, other threads or other processes.
    *
    * @param args The base URLs of the providers, and then any options. By default, it covers the known public providers,
    * and the URLs in variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
@@ -169,9 +175,10 @@ export class Meter {
   instrument(...args: string[] | [...urls: string[], options: InstrumentOptions]): void {
     const last = args.at(-1);
     const hasOptions = isPlainObject(last);
-    const { strict = false } = checkOptions(hasOptions ? last : {}, ['strict'], 'instrument') as InstrumentOptions;
-    if (typeof strict !== 'boolean') throw new ConfigError(`strict: must be true or false, not ${show(strict)}`);
-    instrument(this.#accountant, { ...this.#settings, refusesMissed: strict }, hasOptions ? args.slice(0, -1) : args);
+    const { strict } = checkOptions(hasOptions ? last : {}, ['strict'], 'instrument') as InstrumentOptions;
+    if (strict !== undefined && typeof strict !== 'boolean')
+      throw new ConfigError(`strict: must be true or false, not ${show(strict)}`);
+    instrument(this.#accountant, { ...this.#settings, strict }, hasOptions ? args.slice(0, -1) : args);
   }
 
   /** Undoes every `instrument` of the meters with this name in this process, as at the end of a test. */
@@ -213,9 +220,11 @@ export class Meter {
    * A function that reports nothing is charged its reservation, even if it throws, because the provider may bill a call
    * that timed out. Only a refusal by another meter makes it free. Read a stream to its end inside the function.
    *
+   * In a durable job, it must be inside a step, because a replay would otherwise pay again.
+   *
    * @throws BudgetExceededError Too much of the budget is spent.
    * @throws TimeoutError There was no capacity within the meter's `timeout`.
-   * @throws ConfigError The meter has a budget, and the model has no price.
+   * @throws ConfigError The meter has a budget, and the model has no price. Or a durable job has no step around the call.
    *
    * @example
    * await meter.call('gemini-2.5-flash', async (call) => call.reportUsage(await generate(prompt)), { inputTokens: 1200 });
@@ -232,7 +241,7 @@ export class Meter {
     const outputLimit = maxOutputTokens === undefined ? undefined : checkCount(maxOutputTokens, 'maxOutputTokens', 0);
     const demand = { model, inputTokens, inputBound: inputTokens, outputLimit, choices: 1 };
     const admission = { timeoutMs: this.#timeoutMs ?? defaultTimeoutMs(), signal };
-    this.#accountant.warnIfUnrecorded('meter.call');
+    this.#requireStep();
     const markUnsent = (error: unknown): never => {
       const isShared =
         error instanceof StoppedError || [signal, currentJob()?.signal].some((each) => each?.reason === error);
@@ -241,8 +250,22 @@ export class Meter {
     };
     return interruptible<Awaited<T>>(async (): Promise<Awaited<T>> => {
       const ticket = await this.#accountant.admit(demand, admission).catch(markUnsent);
-      return sendingFor({ accountant: this.#accountant, isInstrumented: false }, () => runMetered(fn, ticket));
+      return sendingFor({ accountant: this.#accountant, isInstrumented: false, isBlock: true }, () =>
+        runMetered(fn, ticket),
+      );
     });
+  }
+
+  #requireStep(): void {
+    refuseInCheck('uses meter.call');
+    const routine = routines.getStore();
+    if (routine?.number === HANDLER && !routine.execution.store.origin.hasBareMeterCalls) {
+      throw failingJob(
+        `${this.#accountant.label}: a durable job does not record meter.call, so each replay would pay again. Move it ` +
+          'into a step that returns the response.',
+      );
+    }
+    this.#accountant.warnIfUnrecorded('meter.call');
   }
 }
 

@@ -8,6 +8,8 @@ export interface Sender {
   accountant: Accountant;
   /** Whether the call has reached the meter through `instrument`. */
   isInstrumented: boolean;
+  /** Whether `meter.call` has admitted it. */
+  isBlock?: boolean;
 }
 
 /** All copies of the SDK in this process share the marks, so keep their form. See `copies.ts`. */

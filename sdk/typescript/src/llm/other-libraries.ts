@@ -1,8 +1,8 @@
 /**
- * Shows an observer the POST requests of `node:http` and `node:http2`, which the meter cannot charge, before they are sent.
+ * Shows an observer the POST requests and WebSocket handshakes of `node:http` and `node:http2`, before they are sent.
  *
- * axios and node-fetch use the former, and the AWS SDK's client for Bedrock the latter. Node's diagnostics channels show a
- * request only once it is on its way. The hooks are never removed, since a tracer may have wrapped them.
+ * axios, node-fetch and ws use the former, and the AWS SDK's client for Bedrock the latter. Node's diagnostics channels
+ * show a request only once it is on its way. The hooks are never removed, since a tracer may have wrapped them.
  */
 
 import { ClientRequest } from 'node:http';
@@ -10,7 +10,7 @@ import http2 from 'node:http2';
 import { syncBuiltinESMExports } from 'node:module';
 import type { Writable } from 'node:stream';
 
-/** An error that it throws stops the request. */
+/** `library` is `'websocket'` for a handshake. An error that it throws stops the request. */
 export type Observer = (url: URL, library: string) => void;
 
 export function observe(observer: Observer): void {
@@ -32,9 +32,11 @@ function notify(observer: Observer, request: Writable, path: string, origin: str
 function hookHttp(observer: Observer): void {
   const seen = new WeakSet<ClientRequest>();
   const inspect = (request: ClientRequest): void => {
-    if (request.method !== 'POST' || seen.has(request)) return;
+    const isHandshake = String(request.getHeader('upgrade')).toLowerCase() === 'websocket';
+    if ((request.method !== 'POST' && !isHandshake) || seen.has(request)) return;
     seen.add(request);
-    notify(observer, request, request.path, `${request.protocol}//${String(request.getHeader('host'))}`, 'node:http');
+    const origin = `${request.protocol}//${String(request.getHeader('host'))}`;
+    notify(observer, request, request.path, origin, isHandshake ? 'websocket' : 'node:http');
   };
   for (const method of ['write', 'end'] as const) {
     const original = Reflect.get(ClientRequest.prototype, method) as (...args: unknown[]) => unknown;
@@ -54,8 +56,9 @@ function hookHttp2(observer: Observer): void {
     session.request = (headers, options) => {
       const stream = request(headers, options);
       // The caller may pass an object or a flat array. The stream has an object in both cases.
-      const { ':method': method, ':path': path } = stream.sentHeaders;
+      const { ':method': method, ':path': path, ':protocol': protocol } = stream.sentHeaders;
       if (method === 'POST') notify(observer, stream, String(path), origin, 'node:http2');
+      else if (protocol === 'websocket') notify(observer, stream, String(path), origin, 'websocket');
       return stream;
     };
     return session;

@@ -296,7 +296,7 @@ function parseRates(prices: ModelPrices, what: string): Itemize {
     const written12h = counts.cache_write_12h_tokens ?? 0;
     const short = written - long - written12h;
     const items = [
-      [input, counts.input_tokens - read - written],
+      [input, counts.input_tokens + (counts.input_characters ?? 0) - read - written],
       [output, counts.output_tokens],
       [cacheRead, read],
       [cacheWrite, short],

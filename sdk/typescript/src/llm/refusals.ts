@@ -8,6 +8,8 @@
 
 import { refusalOf, refusals } from '../codes.js';
 import * as errors from '../errors.js';
+import { markFinal } from '../operations/consuming/verdicts.js';
+import { routines } from '../operations/durable/state/routines.js';
 import type { Api } from './usage.js';
 
 /**
@@ -23,6 +25,14 @@ export class NotConnected extends Error {
   constructor(readonly code: string) {
     super(code);
   }
+}
+
+/** Returns the error of a call that no retry would send. A durable job fails even if its framework hides that. */
+export function failingJob(message: string): errors.ConfigError {
+  const refusal = markFinal(new errors.ConfigError(message));
+  refusals.set(refusal, refusal);
+  routines.getStore()?.execution.end.stop(new errors.NonRetryableError(message));
+  return refusal;
 }
 
 /** Returns whether an error or a response shows that a meter did not send a call. */

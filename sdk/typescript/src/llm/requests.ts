@@ -33,7 +33,7 @@ const FREE = [
   HARMLESS,
   /(\/(cancel|threads|threads\/[^/]+\/messages)|:cancel)$/,
   // A deployment or a gateway's prefix can have one of these names.
-  /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|compact|embeddings|interactions|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
+  /\/(files|uploads|conversations|assistants|vector_stores)(?!.*\/(completions|responses|compact|embeddings|interactions|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
 ];
 // The meter does not understand these model APIs. Those of Vercel's gateway, images and audio have paths that no other
 // service has, unlike those of Ollama and Cohere.

@@ -7,7 +7,7 @@ import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import type { Estimator, TokenEstimate } from './estimates.js';
 import { remedyFor } from './guesses.js';
-import { type Resources, unitsOf } from './limits.js';
+import { type Quota, type Resources, unitsOf } from './limits.js';
 import { lengthOf } from './pauses.js';
 import type { Price, Quote } from './prices.js';
 import {
@@ -39,11 +39,17 @@ export interface Terms {
   warnOnce: (message: string, key: string) => void;
 }
 
+/** The terms that turn usage into amounts. */
+export interface BillingTerms extends Pick<Terms, 'demand' | 'quote' | 'estimator' | 'refund' | 'warnOnce'> {
+  resources: { quotas: Pick<Quota, 'name' | 'option'>[]; budgets: { name: string }[] };
+  reserved?: Price;
+}
+
 /**
  * The hold of one call.
  *
  * That of a background response without usage is not settled. It expires, which charges the reservation in a way that
- * `correct` can replace.
+ * a retrieval can replace.
  */
 export class Ticket {
   /** Whether the provider finishes the call whatever its caller does. */
@@ -57,9 +63,7 @@ export class Ticket {
   #pauseUntil = 0;
   #settled: Settlement | undefined;
   #settling: Promise<void> | undefined;
-  #charging: Promise<void> | undefined;
-  /** Set if a correction may follow. */
-  #onCharged: (() => void) | undefined;
+  #isLabelled = false;
 
   constructor(hold: Hold, terms: Terms) {
     this.#hold = hold;
@@ -79,9 +83,9 @@ export class Ticket {
    */
   settle(outcome: Outcome, partial?: PartialUsage): Promise<void> {
     return (this.#settling ??=
-      outcome.kind === 'unknown' && this.#mayBeCorrected
+      outcome.kind === 'unknown' && this.#isLabelled
         ? this.#hold.letExpire()
-        : (this.#charging ??= this.#end(outcome, this.#stoppedAt(partial), this.awaitsRecord)));
+        : this.#end(outcome, this.#stoppedAt(partial), this.awaitsRecord));
   }
 
   /** See `Hold.sendPostponed`. */
@@ -89,14 +93,15 @@ export class Ticket {
     return this.#hold.sendPostponed();
   }
 
-  /** Notes that a later request may call `correct`. `onCharged` is called once that has no more effect. */
-  expectCorrection(onCharged: () => void): void {
-    this.#onCharged = onCharged;
+  get demand(): Demand {
+    return this.#terms.demand;
   }
 
-  /** Charges the usage that a later request has shown, unless the hold is settled. An outage is not thrown. */
-  correct(outcome: Billed): Promise<void> {
-    return (this.#settling = this.#charging ??= this.#end(outcome));
+  /** Lets any process settle the hold, if it has money. See `Hold.label`. */
+  async label(label: string, note: string): Promise<void> {
+    if (this.#terms.quote === undefined) return;
+    this.#isLabelled = true;
+    await this.#hold.label(label, note);
   }
 
   /** The model and, after the settlement, the tokens and the cost, as fields of a history's record. */
@@ -107,10 +112,6 @@ export class Ticket {
     return { name: demand.model, inputTokens, outputTokens, estimated, cost };
   }
 
-  get #mayBeCorrected(): boolean {
-    return this.#onCharged !== undefined && this.#terms.quote !== undefined;
-  }
-
   /** Logs a warning, unless the meter has already logged it. */
   warnOnce(message: string): void {
     this.#terms.warnOnce(message, message);
@@ -118,7 +119,7 @@ export class Ticket {
 
   /** Warns that the provider has ended its response without usage. */
   warnOfMissingUsage(partial: PartialUsage | undefined): void {
-    if (this.#mayBeCorrected) return;
+    if (this.#isLabelled) return;
     const charge = this.#stoppedAt(partial) ? 'an estimate' : 'their reservation';
     this.warnOnce(
       `a response of model '${this.#terms.demand.model}' reported no usage; such calls are charged ${charge}`,
@@ -130,8 +131,7 @@ export class Ticket {
     return this.#terms.estimateStopped && !this.background ? partial : undefined;
   }
 
-  #end(outcome: Outcome, partial?: PartialUsage, postpone = false): Promise<void> {
-    this.#onCharged?.();
+  #end(outcome: Outcome, partial: PartialUsage | undefined, postpone: boolean): Promise<void> {
     if (outcome.kind === 'not-sent') return this.#hold.release();
     if (outcome.kind === 'rate-limited') return this.#hold.settle((this.#settled = this.#rateLimited(outcome)));
     this.#settled = this.#used(outcome, partial);
@@ -141,7 +141,7 @@ export class Ticket {
 
   /** Keeps the units taken if the provider may have fewer left than the quotas say. A refund would keep it so. */
   #rateLimited({ cooldownSeconds, inputLimit, tokensLeft = new Map() }: RateLimited): Settlement {
-    const [{ resources, expected }, refunded] = [this.#terms, this.#billed(REJECTED)];
+    const [{ resources, expected }, refunded] = [this.#terms, billed(this.#terms, this.#taken, REJECTED)];
     const exceeds = (tokens: TokenEstimate): boolean =>
       resources.quotas.some((quota, index) => unitsOf(quota, tokens) > this.#taken[index]!);
     const oversized =
@@ -150,55 +150,21 @@ export class Ticket {
     if (oversized) return refunded;
     const covered =
       tokensLeft.size > 0 && [...tokensLeft].every(([option, left]) => left >= unitsOf({ option }, expected));
-    const used = covered || exceeds(expected) ? refunded : { budgets: this.#charge(0n) };
+    const used = covered || exceeds(expected) ? refunded : { budgets: charge(this.#terms, 0n) };
     return this.#withPause(used, 1000 * clamp(cooldownSeconds, COOLDOWN_SECONDS.min, COOLDOWN_SECONDS.max));
   }
 
   #used(outcome: Outcome, partial: PartialUsage | undefined): Settlement {
     const { demand, estimator } = this.#terms;
     try {
-      if (outcome.kind === 'billed') return this.#billed(outcome);
-      if (partial) return this.#billed({ kind: 'billed', usage: estimator.stopped(demand, partial) }, true);
+      if (outcome.kind === 'billed') return billed(this.#terms, this.#taken, outcome);
+      if (partial)
+        return billed(this.#terms, this.#taken, { kind: 'billed', usage: estimator.stopped(demand, partial) }, true);
     } catch (error) {
       // genai-prices rejects counts that contradict each other.
       this.#terms.warnOnce(`failed to price a call, so its reservation is charged: ${describeError(error)}`, 'price');
     }
-    return this.#basis(this.#terms.reserved, true);
-  }
-
-  #billed({ usage, cost }: Billed, estimated = false): Settlement {
-    const { demand, resources, quote, estimator, refund, warnOnce } = this.#terms;
-    const counts = totalCounts(usage);
-    const { input_tokens: inputTokens, output_tokens: outputTokens } = counts;
-    const ran = inputTokens + outputTokens > 0;
-    if (ran && !estimated) estimator.record(demand, counts, usage.reference);
-    const priced = ran && quote ? quote.priceOf(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
-    for (const name of priced.unpriced) {
-      const model = demand.model || (usage.model ?? 'unknown');
-      const message = `'${name}' in a call of model '${model}' has no known price; such charges are estimates`;
-      const remedy = remedyFor(name, model);
-      warnOnce(remedy ? `${message}. ${remedy}.` : message, `unpriced ${name}`);
-    }
-    const counted = { inputTokens: countedInput(demand, counts), outputTokens };
-    return {
-      quotas: resources.quotas.map((quota, index) => ({
-        name: quota.name,
-        units: Math.max(ran && !refund ? this.#taken[index]! : 0, unitsOf(quota, counted)),
-      })),
-      budgets: this.#charge(priced.amount),
-      ...this.#basis(priced, estimated || priced.unpriced.length > 0),
-      inputTokens,
-      outputTokens,
-    };
-  }
-
-  #charge(amount: bigint): Settlement['budgets'] {
-    return this.#terms.resources.budgets.map(({ name }) => ({ name, amount: formatAmount(amount) }));
-  }
-
-  /** Returns the fields that tell the spending report how a charge was computed. */
-  #basis({ priceList }: Price, estimated: boolean): Settlement {
-    return this.#terms.quote ? { estimated: estimated || undefined, priceList } : {};
+    return basis(this.#terms, this.#terms.reserved, true);
   }
 
   #withPause(used: Settlement, pauseMs: number): Settlement {
@@ -211,4 +177,49 @@ export class Ticket {
     }));
     return { ...used, quotas };
   }
+}
+
+/** Returns the settlement of reported usage. `taken` has the units that the hold took from each quota. */
+export function billed(
+  terms: BillingTerms,
+  taken: readonly number[],
+  { usage, cost }: Billed,
+  estimated = false,
+): Settlement {
+  const { demand, resources, quote, estimator, refund, warnOnce } = terms;
+  const counts = totalCounts(usage);
+  const { input_tokens: inputTokens, output_tokens: outputTokens } = counts;
+  const ran = inputTokens + outputTokens > 0 || 'audio_seconds' in counts || 'input_characters' in counts;
+  if (ran && !estimated) estimator.record(demand, counts, usage.reference);
+  const priced = ran && quote ? quote.priceOf(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
+  if (ran && demand.ceiling && terms.reserved?.amount && !priced.amount) {
+    const names = Object.entries(counts).flatMap(([name, count]) => (count ? [name] : []));
+    throw new Error(`model '${demand.model}' has no price for its ${names.join(' and ')}`);
+  }
+  for (const name of priced.unpriced) {
+    const model = demand.model || (usage.model ?? 'unknown');
+    const message = `'${name}' in a call of model '${model}' has no known price; such charges are estimates`;
+    const remedy = remedyFor(name, model);
+    warnOnce(remedy ? `${message}. ${remedy}.` : message, `unpriced ${name}`);
+  }
+  const counted = { inputTokens: countedInput(demand, counts), outputTokens };
+  return {
+    quotas: resources.quotas.map((quota, index) => ({
+      name: quota.name,
+      units: Math.max(ran && !refund ? taken[index]! : 0, unitsOf(quota, counted)),
+    })),
+    budgets: charge(terms, priced.amount),
+    ...basis(terms, priced, estimated || priced.unpriced.length > 0),
+    inputTokens,
+    outputTokens,
+  };
+}
+
+function charge(terms: BillingTerms, amount: bigint): Settlement['budgets'] {
+  return terms.resources.budgets.map(({ name }) => ({ name, amount: formatAmount(amount) }));
+}
+
+/** Returns the fields that tell the spending report how a charge was computed. */
+function basis(terms: BillingTerms, { priceList }: Price, estimated: boolean): Settlement {
+  return terms.quote ? { estimated: estimated || undefined, priceList } : {};
 }

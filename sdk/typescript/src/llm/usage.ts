@@ -1,7 +1,16 @@
 /** What a call may use and what it did use, in terms that do not depend on the provider. */
 
 export type Api =
-  'chat' | 'responses' | 'embeddings' | 'messages' | 'gemini' | 'gemini_embeddings' | 'interactions' | 'converse';
+  | 'chat'
+  | 'responses'
+  | 'embeddings'
+  | 'messages'
+  | 'gemini'
+  | 'gemini_embeddings'
+  | 'interactions'
+  | 'converse'
+  | 'images'
+  | 'audio';
 /** The fields of a request or response that select other prices, such as `service_tier`. */
 export type Variant = Record<string, string>;
 
@@ -37,6 +46,8 @@ export interface Demand {
   cloud?: string | undefined;
   /** The host and any port of its URL. A call that is metered by hand has none. */
   server?: string;
+  /** The most that a call for an image or for audio can use. It replaces the bounds on tokens. */
+  ceiling?: Counts;
   /** What identifies the caller to that server. Only a salted hash of it leaves the process. */
   credential?: string;
   /** The number of images, documents and recordings in the input. */
@@ -65,6 +76,8 @@ export type Counts = {
   cache_write_12h_tokens?: number;
   web_searches?: number;
   storage_searches?: number;
+  audio_seconds?: number;
+  input_characters?: number;
 } & { [Name in `${'input' | 'output'}_${Medium}_tokens` | `cache_${Medium}_read_tokens`]?: number };
 
 /** `model` and `variant` are those of the response. */

@@ -324,6 +324,13 @@ describe('a live call', () => {
     assert.deepEqual([scene.paid[0], await states(scene)], [1, ['model succeeded']]);
   });
 
+  test('through meter.call fails its job outside a step', async (scene) => {
+    connect(scene, () => Response.json(REPLY));
+    const generate = () => scene.meter.call('gpt-4o', () => scene.effects.push('paid'), { inputTokens: 10 });
+    assert.match(await scene.run(() => generate().catch(() => '')), /each replay would pay again. Move it into a step/);
+    assert.deepEqual(scene.effects, []);
+  });
+
   for (const [where, wrap, warnings] of [
     ['warns once outside', (fn) => fn, 1],
     ['does not warn inside', (fn) => step(fn, { name: 'generate' }), 0],
@@ -332,13 +339,13 @@ describe('a live call', () => {
       connect(scene, () => Response.json(REPLY));
       const post = (url) => fetch(`${url}/chat/completions`, { method: 'POST', body: JSON.stringify(REQUEST) });
       const generate = async () => {
-        await scene.meter.call('gpt-4o', () => {}, { inputTokens: 10 });
+        if (warnings === 0) await scene.meter.call('gpt-4o', () => {}, { inputTokens: 10 });
         return scene.meter.endpoint('http://provider.test/v1', async (url) => (await post(url)).json());
       };
       assert.deepEqual(await scene.runTwice(wrap(generate)), REPLY);
       assert.deepEqual(
         ['call', 'endpoint'].map((what) => scene.warned(`not record meter.${what}`)),
-        [warnings, warnings],
+        [0, warnings],
       );
       assert.ok(!(await states(scene)).includes('model succeeded'));
     });

@@ -3,7 +3,6 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf, use } from 'runstate-cluster-sdk';
-import { PENDING_MAX, remember, retrievalOf } from '../../dist/llm/background.js';
 import { Stream } from '../../dist/llm/formats/base.js';
 import { cases } from '../support/fixtures.js';
 import { frame } from '../support/providers.js';
@@ -165,7 +164,6 @@ describe('a cached prompt', { concurrency: true }, () => {
   });
 });
 
-// The process remembers IDs for all meters of a name, so these tests run one at a time.
 describe('a background response', () => {
   const REQUEST = { model: 'research', input: 'Survey tidal power.', background: true };
   const QUEUED = { id: 'resp_1', model: 'research', background: true, status: 'queued', usage: null };
@@ -182,7 +180,7 @@ describe('a background response', () => {
     return { ...started, exchange, create: () => exchange('POST', '/v1/responses', QUEUED, REQUEST) };
   }
 
-  for (const seconds of [0, 600, 7200]) {
+  for (const seconds of [0, 600, 6 * 86_400]) {
     it(`is corrected once by a retrieval after ${seconds} s`, async (t) => {
       const { create, exchange, server, held, balance } = await startBackground(t, { concurrency: 1 });
       await create();
@@ -196,7 +194,7 @@ describe('a background response', () => {
         assert.deepEqual(JSON.parse(await exchange('GET', PATH, DONE)), DONE);
         assert.deepEqual(await balance(), { spent: BILL, reserved: 0 });
       }
-      assert.deepEqual([retrievalOf("meter 'llm'", 'GET', PATH), server.warnings], [undefined, []]);
+      assert.deepEqual(server.warnings, []);
     });
   }
 
@@ -270,17 +268,20 @@ describe('a background response', () => {
     });
   }
 
-  it('is settled at once and not remembered without a budget', async (t) => {
+  it('is settled at once without a budget', async (t) => {
     const { create, settled } = await startBackground(t, { budget: undefined, tpm: 30_000 });
     await create();
-    assert.deepEqual([settled().length, retrievalOf("meter 'llm'", 'GET', PATH)], [1, undefined]);
+    assert.equal(settled().length, 1);
   });
 
-  it('is forgotten with a warning if it is the oldest of too many', () => {
-    const warnings = [];
-    const ticket = { expectCorrection() {}, warnOnce: (message) => warnings.push(message) };
-    for (let id = 0; id <= PENDING_MAX; id++) remember('many', ticket, `resp_${id}`);
-    const found = [0, 1].map((id) => retrievalOf('many', 'GET', `/v1/responses/resp_${id}`)?.ticket);
-    assert.deepEqual([found, warnings.length], [[undefined, ticket], 1]);
+  it('is charged by another client, at the prices of the request, which also corrects its tokens', async (t) => {
+    const options = { budget: 5, prices: { alias: prices.research }, outputTpm: 10_000 };
+    const { exchange, server, rs, balance, settled } = await startBackground(t, options);
+    await exchange('POST', '/v1/responses', QUEUED, { ...REQUEST, model: 'alias' });
+    const other = new Meter('llm', { ...options, runstate: rs, fetch: async () => Response.json(DONE) });
+    await (await other.fetch(`http://provider.test${PATH}`)).text();
+    assert.deepEqual([await balance(), settled(), server.warnings], [{ spent: BILL, reserved: 0 }, [], []]);
+    const run = rs.scope(await rs.runId());
+    assert.equal((await run.quota('llm:output_tpm').status()).remaining, 0);
   });
 });

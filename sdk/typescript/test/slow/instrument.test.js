@@ -11,6 +11,7 @@ import { BedrockRuntimeClient, ConverseCommand } from '@aws-sdk/client-bedrock-r
 import { trace } from '@opentelemetry/api';
 import { addFetchInstrumentationHandler } from '@sentry/core';
 import OpenAI from 'openai';
+import { WebSocket as WS, WebSocketServer } from 'ws';
 import { BudgetExceededError, Meter, receive, refusalOf } from 'runstate-cluster-sdk';
 import { isForeignCall, isModelCall } from '../../dist/llm/requests.js';
 import { Coverage, FURTHER_VARIABLES, furtherPathsOn, VARIABLES } from '../../dist/llm/servers.js';
@@ -132,7 +133,7 @@ test('allows one meter for a server', async (s, t) => {
 
 test('reports an unknown server, and a client that has kept the earlier fetch', async (s, t) => {
   const { url, meter } = await start(s, t);
-  meter.instrument();
+  meter.instrument({ strict: false });
   await ask(url);
   process.env.OPENAI_BASE_URL = url;
   await ask(url, original);
@@ -149,7 +150,7 @@ async function askWithHttp(url, path = '/chat/completions') {
 
 test('reports node:http once, and refuses it and an earlier fetch if strict', async (s, t) => {
   const { url, calls, meter } = await start(s, t);
-  meter.instrument(url);
+  meter.instrument(url, { strict: false });
   await askWithHttp(url);
   await askWithHttp(url);
   assert.deepEqual(
@@ -167,6 +168,58 @@ test('reports node:http once, and refuses it and an earlier fetch if strict', as
   assert.throws(() => meter.instrument({ strict: 'yes' }), /strict: must be true or false/);
 });
 
+const REFUSED = /would bypass its limits and are refused/;
+
+test('refuses other libraries under a budget', async (s, t) => {
+  const { url, calls, meter } = await start(s, t);
+  meter.instrument(url);
+  await assert.rejects(askWithHttp(url), REFUSED);
+  await assert.rejects(askWithHttp(url, '/videos'), REFUSED);
+  await assert.rejects(ask(url, original), (error) => REFUSED.test(refusalOf(error).message));
+  await askWithHttp(url, '/files');
+  assert.equal(calls.length, 0);
+});
+
+test('lets an older job use meter.call outside a step, and make a call that its budget misses', async (s, t) => {
+  const { url, calls, meter } = await start(s, t);
+  t.mock.getter(Origin.prototype, 'hasBareMeterCalls', () => true);
+  t.mock.getter(Origin.prototype, 'hasUnchargedCalls', () => true);
+  meter.instrument(url);
+  await s.run(async () => {
+    await meter.call('small', () => askWithHttp(url), { inputTokens: 1 });
+    await askWithHttp(url);
+  });
+  assert.deepEqual([calls.length, s.warned('not record meter.call'), s.warned('neither limited')], [2, 1, 1]);
+});
+
+test('refuses another server only if it is known to bill', async (s, t) => {
+  const { meter } = await start(s, t);
+  const post = mockServers();
+  meter.instrument();
+  assert.equal(await post('http://ollama.test/api/chat'), undefined);
+  assert.match(await post('https://ai-gateway.vercel.sh/v3/ai/language-model'), REFUSED);
+});
+
+for (const [library, Socket] of Object.entries({ ws: WS, undici: WebSocket })) {
+  test(`refuses a WebSocket of ${library} to a provider, unless it is in meter.call`, async (s, t) => {
+    const { meter } = await start(s, t);
+    const opened = [];
+    const server = new WebSocketServer({ host: '127.0.0.1', port: 0 });
+    server.on('connection', (socket, request) => (opened.push(request.url), socket.close()));
+    await once(server, 'listening');
+    t.after(() => server.close());
+    const host = `127.0.0.1:${server.address().port}`;
+    const connect = (path) =>
+      new Promise((resolve) => Object.assign(new Socket(`ws://${host}${path}`), { onclose: resolve, onerror() {} }));
+    meter.instrument(`http://${host}/v1`);
+    await connect('/v1/responses');
+    await connect('/dashboard');
+    await meter.call('small', () => connect('/v1/realtime'), { inputTokens: 1 });
+    assert.deepEqual(opened, ['/dashboard', '/v1/realtime']);
+    assert.equal(s.warned('are refused, because the meter cannot read a WebSocket'), 1);
+  });
+}
+
 test("reports the AWS SDK's own client, and refuses it if strict", async (s, t) => {
   const { meter } = await start(s, t);
   let calls = 0;
@@ -177,7 +230,7 @@ test("reports the AWS SDK's own client, and refuses it if strict", async (s, t) 
   const client = new BedrockRuntimeClient({ region: 'us-east-1', endpoint, credentials });
   t.after(() => (client.destroy(), server.close()));
   const converse = () => client.send(new ConverseCommand({ modelId: 'small', messages: [] }));
-  meter.instrument(endpoint);
+  meter.instrument(endpoint, { strict: false });
   await converse();
   assert.equal(s.warned('cannot meter node:http2'), 1);
   meter.instrument(endpoint, { strict: true });
@@ -219,7 +272,7 @@ for (const [url, body, cause] of [
   test(`reports a call that it cannot charge, and refuses it if strict: ${url}`, async (s, t) => {
     const { meter } = await start(s, t);
     const post = mockServers();
-    meter.instrument();
+    meter.instrument({ strict: false });
     assert.deepEqual([await post(url, body), s.warned(cause), s.server.warnings.length], [undefined, 1, 1]);
     meter.instrument({ strict: true });
     assert.ok((await post(url, body)).includes(cause));

@@ -7,6 +7,7 @@ import { CONVERSE } from './converse.js';
 import { GEMINI_EMBEDDINGS, OPENAI_EMBEDDINGS } from './embeddings.js';
 import { GEMINI } from './gemini.js';
 import { INTERACTIONS } from './interactions.js';
+import { AUDIO, IMAGES } from './media.js';
 import { MESSAGES } from './messages.js';
 import { RESPONSES } from './responses.js';
 
@@ -19,4 +20,6 @@ export const FORMATS: Readonly<Record<Api, Format>> = {
   gemini_embeddings: GEMINI_EMBEDDINGS,
   interactions: INTERACTIONS,
   converse: CONVERSE,
+  images: IMAGES,
+  audio: AUDIO,
 };

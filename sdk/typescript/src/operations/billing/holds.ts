@@ -94,6 +94,14 @@ export class Hold {
     return this.#end('release', {}, send);
   }
 
+  /** Lets any process find the hold by `label`, and settle it. */
+  label(label: string, note: string): Promise<void> {
+    const { holdId, token } = this.#granted;
+    return sendCharge(this.#space, `failed to label the hold of ${this.request.label}`, () =>
+      this.#space.call('POST /holds/{holdId}/label', { params: { holdId }, body: { token, label, note } }),
+    );
+  }
+
   /** Frees the slots now, and stops renewing the lease. A later `settle` corrects what its expiry charged. */
   async letExpire(): Promise<void> {
     this.#lease.end();

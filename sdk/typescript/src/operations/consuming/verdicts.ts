@@ -12,6 +12,8 @@ const OVERSIZED = [
   /longer than the model's context length|request too large for/i,
 ];
 
+const finalErrors = new WeakSet<object>();
+
 export interface Circumstances {
   /** A wrapper threw before the user's function was called. */
   unstarted?: boolean;
@@ -67,10 +69,25 @@ function isShortage(error: unknown): boolean {
   return error instanceof errors.BudgetExceededError || error instanceof errors.RateLimitError || isTransient(error);
 }
 
+/** Makes an error fail its job without a retry, even if a provider's client wraps it. Returns the error. */
+export function markFinal<T extends Error>(error: T): T {
+  finalErrors.add(error);
+  return error;
+}
+
 function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
+  if (causesOf(error).some(isMarkedFinal)) return true;
   if (error instanceof errors.OnceFailedError && error.cause !== undefined && isFinal(error.cause, listed)) return true;
   if (error instanceof errors.ConflictError && error.details.reason === 'input_differs') return true; // of a job's key
   return error instanceof errors.NonRetryableError || error instanceof errors.DeadlockError || listed?.(error) === true;
+}
+
+function isMarkedFinal(error: unknown): boolean {
+  try {
+    return finalErrors.has(refusalOf(error) ?? (error as object));
+  } catch {
+    return false; // the getters of a thrown value can throw
+  }
 }
 
 /** Clients and frameworks have their own classes of errors, but all quote the provider. */
