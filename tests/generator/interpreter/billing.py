@@ -8,7 +8,6 @@ from pathlib import Path
 import runstate
 from tests.generator.interpreter.modes import Tasks, Threads
 
-
 CONCURRENCY = 8
 
 

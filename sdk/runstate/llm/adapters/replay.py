@@ -71,9 +71,8 @@ class RecordedCall:
         self._call = DurableCall(routine, blocking=blocking)
         self._http, self._api, self._request = http, identity.api, request
         self._body, self._prepare = body, prepare
-        self._streams = (
-            bool(body.get("stream")) or ":stream" in request.url.path or request.url.path.endswith("-stream")
-        )
+        path = request.url.path
+        self._streams = bool(body.get("stream")) or ":stream" in path or path.endswith("-stream")
         self._model = text_at(body, "model")
         self._exchange: Exchange | None = None
         self._began_at = 0.0
