@@ -79,6 +79,7 @@ class Limits:
         self._declared_names = tuple(limit.name for limit in declared)
         self._declarations = [Declaration(limit.kind, limit.name, limit.settings) for limit in declared]
         self.declares_budget = any(limit.kind == "budgets" for limit in declared)
+        self._charges_nothing = budgets == {} and not self.declares_budget
         for limit in declared:
             if limit.kind == "budgets" and limit.settings:
                 note_declared(limit.name)
@@ -95,6 +96,8 @@ class Limits:
     async def refresh(self, space: Space) -> None:
         """Add the limits that are stored under the meter's name. Runs on the private loop."""
         names = (await read_stored(space, self._name, self._declared_names)).names
+        if self._charges_nothing:
+            names = {**names, "budgets": []}
         if names != self._stored_names:
             by_model = _parse_stored(self._name, names)
             self._stored_shared = by_model.pop("", [])

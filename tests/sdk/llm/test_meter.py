@@ -289,7 +289,7 @@ def test_prompts_and_provider_keys_never_reach_the_cluster(cluster, provider):
 
 
 def test_a_paid_endpoint_that_is_not_metered_is_reported_once(cluster, provider, caplog):
-    meter = cluster.meter()
+    meter = cluster.meter(unmetered="warn")
     for path in ("/v1/threads/thread_0123456789/runs", "/v1/threads/thread_9876543210/runs", "/v1/moderations"):
         post(meter, provider.url, {}, path=path)
     (warning,) = (record.message for record in caplog.records if record.name == "runstate")

@@ -18,7 +18,7 @@ def spend_a_dollar(meter, model="small"):
         call.report_usage(input_tokens=1, output_tokens=1000)
 
 
-@pytest.mark.parametrize("options", [{}, {"rpm": 100}, {"budgets": {}}, {"budgets": {"team": "50"}}])
+@pytest.mark.parametrize("options", [{}, {"rpm": 100}, {"budgets": {"team": "50"}}])
 def test_meter_is_charged_to_the_budget_that_it_omits(cluster, caplog, options):
     spend_a_dollar(meter(cluster, budget="2"))
     second = meter(cluster, **options)
@@ -26,6 +26,15 @@ def test_meter_is_charged_to_the_budget_that_it_omits(cluster, caplog, options):
     with pytest.raises(BudgetExceededError, match="'llm'"):
         spend_a_dollar(second)
     assert (cluster.money(), caplog.messages) == ((2, 0), [])
+
+
+def test_empty_budgets_charge_nothing_but_keep_the_stored_quotas(cluster):
+    spend_a_dollar(meter(cluster, budget="1", rpm=2))
+    free = meter(cluster, budgets={})
+    spend_a_dollar(free)
+    with pytest.raises(TimeoutError, match="rpm"):
+        spend_a_dollar(free)
+    assert cluster.money() == (1, 0)
 
 
 @pytest.mark.parametrize("limit", [{"concurrency": 1}, {"rpm": 1}, {"output_tpm": 1000}])

@@ -60,7 +60,7 @@ export interface Resources {
 export class Limits {
   /** Whether the meter's options name a budget for any call. */
   readonly declaresBudget: boolean;
-  /** Whether it was given empty `budgets`. */
+  /** Whether it has empty `budgets` and no other budget, and so charges nothing. */
   readonly omitsOnPurpose: boolean;
   readonly #name: string;
   readonly #shared: Resources;
@@ -84,7 +84,6 @@ export class Limits {
     const shared = (this.#shared = parse(space, name, limits, ''));
     this.#name = name;
     shared.budgets = checkBudgets([...parseBudgets(space, budgets === undefined ? {} : budgets), ...shared.budgets]);
-    this.omitsOnPurpose = budgets !== undefined && Object.keys(budgets).length === 0;
     for (const [model, options] of Object.entries(models)) {
       const what = `models[${show(checkName(model, 'models'))}]`;
       const own = parse(space, `${name}:${model}`, checkOptions(options, LIMIT_OPTIONS, what), `${what}.`);
@@ -93,6 +92,7 @@ export class Limits {
     }
     const declared = [shared, ...this.#byModel.values()];
     this.declaresBudget = declared.some((resources) => resources.budgets.length > 0);
+    this.omitsOnPurpose = budgets !== undefined && !this.declaresBudget;
     for (const { quotas, pools, budgets } of declared) {
       for (const quota of quotas) checkAtServe(space, 'allowances', quota.name, quota.settings);
       for (const pool of pools) checkAtServe(space, 'permits', pool.name, pool.settings);
@@ -109,7 +109,10 @@ export class Limits {
     const stored = await readStored(space, this.#name, this.#declaredNames, signal);
     if (stored === this.#stored) return;
     this.#stored = stored;
-    this.#storedByModel = parseStored(this.#name, stored);
+    this.#storedByModel = parseStored(
+      this.#name,
+      this.omitsOnPurpose ? { ...stored.names, budgets: [] } : stored.names,
+    );
     this.#storedShared = this.#storedByModel.get('') ?? noResources();
     this.#storedByModel.delete('');
   }
@@ -134,7 +137,7 @@ export class Limits {
 
   /** Whether any call is charged money. */
   get hasAnyBudget(): boolean {
-    return this.declaresBudget || Boolean(this.#stored?.names.budgets.length);
+    return this.declaresBudget || (!this.omitsOnPurpose && Boolean(this.#stored?.names.budgets.length));
   }
 
   /** Whether the cluster stores a limit under the meter's name that its options lack. */
@@ -145,11 +148,6 @@ export class Limits {
 
   get hasModels(): boolean {
     return this.#byModel.size > 0;
-  }
-
-  /** The meter's name, unless it was given empty `budgets`. */
-  get unchargedName(): string | undefined {
-    return this.omitsOnPurpose || this.#shared.budgets.some(({ name }) => name === this.#name) ? undefined : this.#name;
   }
 
   /** Returns the resources that a call with these limits acquires. Throws `ConfigError` if they do not suit a meter. */
@@ -197,7 +195,7 @@ function noResources(): Resources {
 }
 
 /** Returns the stored limits by model. Those of all models are under ''. */
-function parseStored(meter: string, { names }: StoredLimits): Map<string, Resources> {
+function parseStored(meter: string, names: StoredLimits['names']): Map<string, Resources> {
   const found = new Map<string, Resources>();
   const of = (model: string): Resources => found.getOrInsertComputed(model, noResources);
   const modelOf = (name: string, suffix: string): string => name.slice(meter.length + 1, -suffix.length);

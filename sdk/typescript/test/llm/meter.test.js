@@ -84,11 +84,11 @@ describe('meter.fetch', { concurrency: true }, () => {
     const body = JSON.stringify(REQUEST);
     assert.equal((await (await meter.fetch(new Request(URL, { method: 'POST', body }))).json()).echo, body);
     await meter.fetch(URL);
-    for (const path of ['images/generations', 'images/generations', 'messages/count_tokens']) {
+    for (const path of ['batches', 'batches', 'messages/count_tokens']) {
       await meter.fetch(`http://provider.test/v1/${path}`, { method: 'POST', body });
     }
     assert.deepEqual([provider.calls, (await balance()).spent, server.warnings.length], [5, COST, 1]);
-    assert.match(server.warnings[0], /POST \/v1\/images\/generations is not metered/);
+    assert.match(server.warnings[0], /POST \/v1\/batches is not metered/);
   });
 
   it('turns a 429 into a cooldown, also without a quota', async (t) => {
@@ -276,7 +276,7 @@ describe('meter.fetch', { concurrency: true }, () => {
   });
 
   it('leaves the bytes of a signed request and of an unknown Bedrock model unchanged', async (t) => {
-    const { meter, post, provider, server } = await start(t);
+    const { meter, post, provider, server } = await start(t, { unmetered: 'warn' });
     provider.respond = async (...args) => new Response(await new Request(...args).arrayBuffer());
     const signed = await post({ stream: true }, { headers: { authorization: 'AWS4-HMAC-SHA256 Signature=1' } });
     assert.deepEqual(await signed.json(), { ...REQUEST, stream: true });

@@ -15,12 +15,13 @@ const spendADollar = (meter, model = 'small') => meter.call(model, report, SIZE)
 const meterOf = (runstate, options) => new Meter('llm', { runstate, prices, timeout: 0, ...options });
 
 describe('a meter that omits a stored limit', { concurrency: true }, () => {
-  it('is charged to the budget of its name', async (t) => {
+  it('is charged to the budget of its name, unless its budgets are empty', async (t) => {
     const { rs, server, balance } = await startClient(t);
     await spendADollar(meterOf(rs, { budget: 2 }));
-    const second = meterOf(rs, { rpm: 100, budgets: {} });
+    const second = meterOf(rs, { rpm: 100 });
     await spendADollar(second);
     await assert.rejects(spendADollar(second), { name: 'BudgetExceededError' });
+    await spendADollar(meterOf(rs, { budgets: {} }));
     assert.deepEqual([await balance(), server.warnings], [{ spent: 2, reserved: 0 }, []]);
     await rs.budgets.delete('llm');
     await spendADollar(second);

@@ -225,7 +225,7 @@ def test_finish_is_left_to_the_next_attempt_if_the_worker_shuts_down(client, nam
 def test_reservation_of_a_budget_call_ends_with_the_jobs_lease(client, name, memory_server, stacked):
     started, resume = threading.Event(), threading.Event()
 
-    @client.budget(name, reserve=0.4, limit=0.5, cost=lambda _: 0.01)
+    @client.budget(name, reserve=0.4, limit=0.5, cost=lambda _: 0.01, on_expiry="release")
     def pay(blocks):
         if blocks:
             started.set()
