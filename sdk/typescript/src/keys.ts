@@ -9,7 +9,7 @@ import { show } from './arguments.js';
 import { ConfigError } from './errors.js';
 import { type Dialect, NotJson, stringify } from './json.js';
 
-const KEY_CHARACTERS = 255; // limit on the string that a `key` function returns
+export const KEY_CHARACTERS = 255; // limit on the string that a `key` function returns
 
 const CANONICAL: Dialect = {
   sortKeys: true,

@@ -1,7 +1,7 @@
-"""Choose the key of a job that is sent to an agent without one.
+"""Choose the key of a job that `send` names, or that is sent to an agent without a key.
 
-Each send is a new job, so the key of the input gets a suffix. Code that runs again must find its job, so the suffix
-depends on the sender:
+Each send of the second kind is a new job, so the key of the input gets a suffix. Code that runs again must find its job,
+so the suffix depends on the sender:
 
 - In a durable job, it derives from the step of the send.
 - In a plain job or a `once` function, it derives from that sender and from the number of its equal sends so far.
@@ -19,9 +19,10 @@ from weakref import WeakKeyDictionary
 
 from runstate import _native
 from runstate._operations.job_context import JOB
+from runstate._operations.lookup import Key, parse_key
 from runstate._runtime import frame_leases
-from runstate.errors import ConflictError, StoppedError
-from runstate.keys import hash_args
+from runstate.errors import ConfigError, ConflictError, StoppedError
+from runstate.keys import KEY_CHARACTERS, hash_args
 from runstate.verbs.context import RunInfo
 from runstate.verbs.runs import USE, Run
 
@@ -78,6 +79,13 @@ class KeyChoice:
 
     async def _is_active(self, run: RunInfo) -> bool:
         return bool((await self._run.space.request("GET", f"/scopes/{run.id}")).body["effective"] == "ACTIVE")
+
+
+def named_key(queue_name: str, key: Key) -> str:
+    """Return the key of the job that `send(key=)` names. Raises ConfigError."""
+    if isinstance(key, str) and not 1 <= len(key) <= KEY_CHARACTERS:
+        raise ConfigError(f"key: must have 1 to {KEY_CHARACTERS} characters, not {len(key)}")
+    return f"{queue_name}:{parse_key(key)}"
 
 
 def number_equal_tasks(tasks: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:

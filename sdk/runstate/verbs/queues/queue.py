@@ -28,7 +28,7 @@ from runstate._operations.consuming.verdicts import mark_final
 from runstate._operations.durable.engine import stored_values
 from runstate._operations.durable.state.routines import ROUTINE, ExecutionSettings, JobWait
 from runstate._operations.job_context import JOB, job_in, raise_if_attempt_ended
-from runstate._operations.lookup import OMITTED, Key, Omitted, parse_key
+from runstate._operations.lookup import OMITTED, Key, Omitted
 from runstate._runtime import tracing, worker_loop
 from runstate._runtime.definitions import define
 from runstate._runtime.loop import run_async, run_sync
@@ -550,7 +550,7 @@ class Queue(Generic[I, R]):
             _warn_if_different(self.name, self.handler, served.handler)
         data = self.codecs.input.encode(input)
         if key is not None:
-            return {"taskKey": f"{self.name}:{parse_key(key)}", "inputHash": hash_args([data])}, data
+            return {"taskKey": job_keys.named_key(self.name, key), "inputHash": hash_args([data])}, data
         return {"taskKey": self.settings.options.key_of(self.name, input, data)}, data
 
     def task(self, input: I, key: Key | None = None) -> dict[str, Any]:

@@ -88,7 +88,7 @@ describe('a producer', { concurrency: true }, () => {
       await first.result();
       assert.equal((await queue.send('yes', { key: '17' })).id, first.id);
       await assert.rejects(queue.send('no', { key: 17 }), { name: 'ConflictError', message: /has another input/ });
-      for (const key of ['', 'k'.repeat(257), true, 1.5]) await assert.rejects(queue.send('yes', { key }), ConfigError);
+      for (const key of ['', 'k'.repeat(256), true, 1.5]) await assert.rejects(queue.send('yes', { key }), ConfigError);
     });
 
     it(`fails a ${verb} at once if its key has another input`, async (t) => {

@@ -78,7 +78,7 @@ def test_one_key_is_one_job_with_one_input(client, name, verb, options):
         queue.send("no", key=17)
 
 
-@pytest.mark.parametrize("key", ["", "k" * 257, True, 1.5])
+@pytest.mark.parametrize("key", ["", "k" * 256, True, 1.5])
 def test_an_invalid_key_is_refused(agent, key):
     with pytest.raises(ConfigError, match="key: must"):
         agent.send("yes", key=key)

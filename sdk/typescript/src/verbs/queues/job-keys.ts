@@ -1,8 +1,8 @@
 /**
- * Chooses the key of a job that is sent to an agent without one.
+ * Chooses the key of a job that `send` names, or that is sent to an agent without a key.
  *
- * Each send is a new job, so the key of the input gets a suffix. Code that runs again must find its job, so the suffix
- * depends on the sender:
+ * Each send of the second kind is a new job, so the key of the input gets a suffix. Code that runs again must find its
+ * job, so the suffix depends on the sender:
  *
  * - In a durable job, it derives from the step of the send.
  * - In a plain job or a `once` function, it derives from that sender and from the number of its equal sends so far.
@@ -12,8 +12,8 @@
 
 import { randomBytes } from 'node:crypto';
 import { show } from '../../arguments.js';
-import { ConflictError, StoppedError } from '../../errors.js';
-import { hashArguments } from '../../keys.js';
+import { ConfigError, ConflictError, StoppedError } from '../../errors.js';
+import { hashArguments, KEY_CHARACTERS } from '../../keys.js';
 import { currentJob } from '../../operations/job-context.js';
 import { callStorage } from '../../runtime/call-state.js';
 import type { Wire } from '../../transport/routes.js';
@@ -86,6 +86,13 @@ async function refuseIfActive(run: Run, taskId: string, signal: AbortSignal | un
       'This can be a new request, or the same one again. Pass key to `send`, such as the ID of the message or the request.',
     { details: { reason: 'needs_key', taskId } },
   );
+}
+
+/** Returns the `key` of `send` as text. */
+export function checkSendKey(key: unknown): string {
+  if (typeof key === 'bigint' || Number.isSafeInteger(key)) return String(key);
+  if (typeof key === 'string' && key !== '' && [...key].length <= KEY_CHARACTERS) return key;
+  throw new ConfigError(`key: must be a string of 1 to ${KEY_CHARACTERS} characters or an integer, not ${show(key)}`);
 }
 
 /** Gives each request of one `gather` a key of its own. Their run is new, or belongs to the call's name. */

@@ -18,7 +18,6 @@ import type { ExecutionSettings } from '../../operations/durable/state/routines.
 import { writePrepared } from '../../operations/durable/engine/stored-values.js';
 import { toolPattern } from '../../operations/durable/warnings/tools.js';
 import { callingJob, currentJob, duringAttempt } from '../../operations/job-context.js';
-import { checkKey } from '../../operations/limit-keys.js';
 import { retryWhileBusy } from '../../session/batch.js';
 import { parseChoice, type StreamContent } from '../../operations/streams/choices.js';
 import type { Space } from '../../session/space.js';
@@ -43,7 +42,7 @@ import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } 
 import { type Failure, HOOKS_RUN } from './failures.js';
 import { gather, type GatherOptions } from './gather.js';
 import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
-import { KeyChoice, type Submitted } from './job-keys.js';
+import { checkSendKey, KeyChoice, type Submitted } from './job-keys.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
@@ -422,7 +421,7 @@ export class QueueDefinition {
   }
 
   async send(input: unknown, { key, priority, delay, signal }: SendOptions): Promise<Job> {
-    const request = this.jobs.request(this.run.space, input, key == null ? undefined : checkKey(key));
+    const request = this.jobs.request(this.run.space, input, key == null ? undefined : checkSendKey(key));
     const space = this.run.space.pin();
     checkPriority(priority);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
