@@ -1,6 +1,5 @@
 """A reservation covers the most that a request allows, and a request that cannot succeed is not repeated."""
 
-import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -22,6 +21,14 @@ from tests.sdk.support.workers import serving
 URL = "http://provider.test/v1/chat/completions"
 THINKER = {"input": 0, "output": 60}
 REQUEST = {"model": "thinker", "messages": [{"role": "user", "content": "Research the tides."}]}
+
+
+class ProviderError(Exception):
+    """Like the errors of OpenAI's client, it has a code that its message does not show."""
+
+    def __init__(self, message, code):
+        super().__init__(message)
+        self.code = code
 
 
 def long_answer(_request):
@@ -152,11 +159,12 @@ def test_a_request_that_exceeds_the_context_window_is_sent_twice(cluster, durabl
         return httpx2.Response(400, json={"error": error})
 
     def grade(_):
-        raise RuntimeError(f"Error code: 400 - {json.dumps(http.post(URL, json=REQUEST).json())}")
+        error = http.post(URL, json=REQUEST).json()["error"]
+        raise ProviderError(error["message"], error["code"])
 
     sent = []
     with thinking_client(cluster, provider, max_output_tokens=1000) as http:
         grades = cluster.rs.queue("grades", grade, durable=durable, backoff=0, lease="10m")
-        with serving(cluster.rs), pytest.raises(TaskFailedError, match="context_length_exceeded") as failure:
+        with serving(cluster.rs), pytest.raises(TaskFailedError, match="too many tokens") as failure:
             grades.send("a long row").result(HANG_SECONDS)
     assert (len(sent), failure.value.attempts) == (2, 2)
