@@ -206,7 +206,7 @@ def test_boto3_charges_failures_as_the_transports_do(boto, cloud):
 
 
 def test_boto3_charges_a_closed_stream_an_estimate(boto, cloud):
-    prices = {BEDROCK_CLAUDE: {"input": 0, "output": 1000}}
+    prices = {BEDROCK_CLAUDE: {"input": 0, "output": 1000, "max_output_tokens": 4096}}
     meter = runstate.llm.Meter("stopped", budget=5, prices=prices)
     client = meter.attach(boto.boto3.client("bedrock-runtime"))
     client.converse_stream(**CONVERSE)["stream"].close()

@@ -68,7 +68,7 @@ class Estimator:
         self._typical_outputs.append(output)
         self._inputs[demand.marks_cache].append(usage)
         if usage.reference:
-            remember_context(usage.reference, usage.input_tokens + usage.output_tokens)
+            remember_context(usage)
         if demand.opaque:
             self._hidden_inputs.append(max(0, usage.input_tokens - demand.input_tokens))
 

@@ -127,9 +127,9 @@ class Prices:
         first = self.worst(demand, input_tokens, self.output_bound(demand), demand.searches)
         amount = first.amount
         for model in demand.fallbacks:  # a model that declines may be billed too
-            fallback = replace(demand, model=model)
-            with suppress(ConfigError):
-                amount += self.worst(fallback, input_tokens, self.output_bound(fallback), demand.searches).amount
+            # A router reports its cost, so a model without a price needs only that of an unnamed one.
+            fallback = replace(demand, model=model if demand.api != "chat" or self._of_model(demand, model) else "")
+            amount += self.worst(fallback, input_tokens, self.output_bound(fallback), demand.searches).amount
         return replace(first, amount=amount)
 
     def worst(self, demand: Demand, input_tokens: int, output_tokens: int, searches: int = 0) -> Price:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
+from runstate.llm.usage import Usage
+
 RESPONSES_MAX = 10_000
 
 # By the hash of a reference, which can be long, oldest first. Each use is atomic, so threads need no lock.
 _tokens: OrderedDict[int, int] = OrderedDict()
 
 
-def remember_context(reference: str, tokens: int) -> None:
+def remember_context(usage: Usage) -> None:
     """Note the input and output tokens of a response, all of which are input of a request that continues it."""
-    _tokens[hash(reference)] = tokens
+    _tokens[hash(usage.reference)] = usage.input_tokens + usage.output_tokens
     if len(_tokens) > RESPONSES_MAX:
         _tokens.popitem(last=False)
 

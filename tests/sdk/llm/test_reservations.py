@@ -1,5 +1,6 @@
 """A reservation covers the most that a request allows, and a request that cannot succeed is not repeated."""
 
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -8,12 +9,13 @@ import httpx2
 import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from runstate import BudgetExceededError, ConfigError, TaskFailedError
+from runstate import BudgetExceededError, ConfigError, RetryLater, TaskFailedError, step
 from runstate._runtime import money
 from runstate.llm import reservations, stored_context
 from runstate.llm.estimates import Estimator
 from runstate.llm.model_limits import largest_image, largest_output
 from runstate.llm.prices import Prices
+from runstate.llm.usage import Usage
 from tests.sdk.llm.test_formats import OWN_PRICES, demand_of
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving
@@ -74,11 +76,40 @@ def test_a_request_counts_the_response_that_it_continues_once_that_has_been_seen
     assert (seen.input_bound - unseen.input_bound, seen.input_tokens - unseen.input_tokens) == (97_000, 97_000)
 
 
+@pytest.mark.parametrize("streams", [False, True])
+def test_a_job_that_resumes_in_another_process_counts_the_response_in_its_history(cluster, streams):
+    def provider(_request):
+        reserved.append(cluster.money()[1])
+        reply = {"id": f"resp_{len(reserved)}", "usage": {"input_tokens": 90_000, "output_tokens": 7000}}
+        event = json.dumps({"type": "response.completed", "response": reply})
+        return httpx2.Response(200, text=f"data: {event}\n\n") if streams else httpx2.Response(200, json=reply)
+
+    @step
+    def change_worker():
+        if stored_context._tokens:
+            stored_context._tokens.clear()
+            raise RetryLater(0)
+
+    def research(_):
+        request = {"model": "reader", "stream": streams}
+        http.post("http://provider.test/v1/responses", json=request)
+        change_worker()
+        http.post("http://provider.test/v1/responses", json={**request, "previous_response_id": "resp_1"})
+
+    reserved = []
+    meter = cluster.meter(prices={"reader": {"input": 10, "output": 0}})
+    with meter.client(transport=httpx2.MockTransport(provider)) as http:
+        queue = cluster.rs.agent("research", research, lease="10m")
+        with serving(cluster.rs):
+            queue.send("tides").result(HANG_SECONDS)
+    assert [round(amount, 2) for amount in reserved] == [0, Decimal("0.97")]
+
+
 def test_only_the_latest_responses_are_remembered(monkeypatch):
     monkeypatch.setattr(stored_context, "_tokens", type(stored_context._tokens)())
     monkeypatch.setattr(stored_context, "RESPONSES_MAX", 1)
     for reference in ("older", "newer"):
-        stored_context.remember_context(reference, 7)
+        stored_context.remember_context(Usage(3, 4, reference=reference))
     assert [stored_context.context_tokens(reference) for reference in ("older", "newer")] == [None, 7]
 
 

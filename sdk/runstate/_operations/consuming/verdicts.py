@@ -127,7 +127,8 @@ def is_temporary(refusal: errors.RunstateError) -> bool:
 def _is_oversized_request(error: Exception) -> bool:
     """Clients and frameworks have their own classes of errors, but all quote the provider."""
     with suppress(Exception):  # from a faulty `__str__`
-        return any(_OVERSIZED.search(str(each)) for each in causes_of(error, implicit=False))
+        texts = (f"{getattr(each, 'code', '')} {each}" for each in causes_of(error, implicit=False))
+        return any(map(_OVERSIZED.search, texts))
     return False
 
 

@@ -72,7 +72,7 @@ export class Estimator {
     this.#outputs = [...this.#outputs, output].slice(-HISTORY_CALLS);
     this.#typicalOutputs = [...this.#typicalOutputs, output].slice(-HISTORY_CALLS);
     this.#inputs.set(demand.marksCache === true, [...this.#recentInputs(demand), counts].slice(-HISTORY_CALLS));
-    if (reference) rememberContext(reference, counts.input_tokens + counts.output_tokens);
+    if (reference) rememberContext(reference, counts);
     if (!demand.opaque) return;
     const hidden = Math.max(0, counts.input_tokens - demand.inputTokens);
     this.#hiddenInputs = [...this.#hiddenInputs, hidden].slice(-HISTORY_CALLS);

@@ -161,9 +161,12 @@ export class Quote {
     const first = this.worst({ inputTokens, outputTokens: this.outputBound() }, searches);
     let { amount } = first;
     // A model that declines may be billed too.
-    for (const model of fallbacks) {
+    for (const named of fallbacks) {
+      // A router reports its cost, so a model without a price needs only that of an unnamed one.
+      const model = this.demand.api !== 'chat' || this.find(named) ? named : '';
       const priced = this.find(model);
-      if (priced) amount += this.worst({ inputTokens, outputTokens: this.outputBound(model) }, searches, priced).amount;
+      if (priced === undefined) throw unknownPrice({ ...this.demand, model }, true, undefined);
+      amount += this.worst({ inputTokens, outputTokens: this.outputBound(model) }, searches, priced).amount;
     }
     return { ...first, amount };
   }

@@ -1,6 +1,7 @@
 /** Remembers the size of this process's responses, which a later request can continue by naming one. */
 
 import { hash } from 'node:crypto';
+import type { Counts } from './usage.js';
 
 const RESPONSES_MAX = 10_000;
 
@@ -8,8 +9,8 @@ const RESPONSES_MAX = 10_000;
 const sizes = new Map<string, number>();
 
 /** Notes the input and output tokens of a response, all of which are input of a request that continues it. */
-export function rememberContext(reference: string, tokens: number): void {
-  sizes.set(hash('sha256', reference), tokens);
+export function rememberContext(reference: string, counts: Counts): void {
+  sizes.set(hash('sha256', reference), counts.input_tokens + counts.output_tokens);
   if (sizes.size > RESPONSES_MAX) sizes.delete(sizes.keys().next().value!);
 }
 

@@ -4,6 +4,8 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import OpenAI from 'openai';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
+import { rememberContext } from '../../dist/llm/stored-context.js';
+import { NO_TOKENS } from '../../dist/llm/usage.js';
 import { start } from '../queues/helpers.js';
 import { deferred, eventually } from '../support/server.js';
 
@@ -76,3 +78,26 @@ for (const durable of [false, true]) {
     assert.equal(provider.sent, 2);
   });
 }
+
+it('a job counts the response in its history, if its process has forgotten that', async (t) => {
+  const { rs, serve } = await start(t);
+  const reply = { id: 'resp_recorded', usage: { input_tokens: 90_000, output_tokens: 7000 }, output: [] };
+  const prices = { reader: { input: 40, output: 0 } };
+  const { fetch } = new Meter('llm', { budget: 5, prices, fetch: async () => Response.json(reply), runstate: rs });
+  const post = (fields) =>
+    fetch('http://provider.test/v1/responses', {
+      method: 'POST',
+      body: JSON.stringify({ model: 'reader', ...fields }),
+    });
+  const research = rs.agent(
+    'research',
+    async () => {
+      await (await post()).json();
+      for (let other = 0; other < 10_000; other++) rememberContext(`resp_${other}_other`, NO_TOKENS); // so it is forgotten
+      await post({ previous_response_id: reply.id });
+    },
+    { attempts: 1 },
+  );
+  serve();
+  await assert.rejects(research('tides'), /available, 3\.89\d* needed/);
+});
