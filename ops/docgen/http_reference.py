@@ -34,6 +34,7 @@ GROUPS = {
     "work-limits": "Work limits",
     "budgets": "Budgets",
     "holds": "Holds",
+    "limits": "Holds",
     "calls": "Stacked calls",
     "barriers": "Barriers",
     "timers": "Timers",

@@ -47,7 +47,7 @@ GOOD = Evidence(
         CallStarted("worker-1", 2, 2),
         CallFinished(2, "two", Decimal("0.0001")),
     ],
-    spent_usd=Decimal("0.0003"),
+    spent_usd=Decimal("0.0003") + RESERVE_USD,
     reserved_usd=Decimal(0),
     failover=Failover("n1", "n3", 0.42),
 )
@@ -71,8 +71,8 @@ def test_good_evidence_passes_all_checks() -> None:
         ({"records": [*GOOD.records[:-2], GOOD.records[-1]]}, "No finished call repeated", "no worker resumed it"),
         ({"records": [*GOOD.records, *[Grant(9.0, 9.5)] * 11]}, "Rate limit respected", "11 calls were granted within"),
         ({"records": GOOD.records[1:]}, "Rate limit respected", "1 call started without a grant"),
-        ({"spent_usd": Decimal("0.000300000001")}, "Exact spending", "$0.000300000001; the workers recorded $0.0003"),
-        ({"spent_usd": Decimal("0.0001")}, "Exact spending", "charged $0.0001; the workers recorded $0.0003"),
+        ({"spent_usd": Decimal("0.002300000001")}, "Exact spending", "$0.002300000001; the workers recorded $0.0003"),
+        ({"spent_usd": Decimal("0.0003")}, "Exact spending", "charged $0.0003; the workers recorded $0.0003"),
         ({"reserved_usd": RESERVE_USD}, "Exact spending", "$0.002 is still reserved"),
         ({"failover": None}, "Leader failover", "not measured"),
         ({"failover": Failover("n1", "n1", 0.01)}, "Leader failover", "n1 -> n1"),
@@ -235,9 +235,11 @@ def test_demo_survives_both_faults_and_cleans_up(demo: Program, tmp_path: Path) 
     output = demo.output()
     assert re.search(r"SIGKILL worker-\d, which is in call 2 of job .*SIGKILL n\d, the leader", output, re.DOTALL)
     assert re.search(rf"{JOBS} results for {JOBS} jobs; [1-9]\d* attempts? redelivered", output)
-    assert re.search(r"the cluster charged (\$0\.\d+); the workers recorded \1\n", output)
+    amounts = re.search(r"the cluster charged \$(0\.\d+); the workers recorded \$(0\.\d+)\n", output)
+    assert amounts is not None
+    assert Decimal(amounts[1]) == Decimal(amounts[2]) + RESERVE_USD
     assert re.search(r"killed in call 2 of job \d+; worker-\d resumed at that call\n +call 1 ran 1 time\n", output)
-    assert "not charged: 1 killed call" in output
+    assert "plus the $0.002 reservation of 1 killed call" in output
     assert "All 5 checks passed.\nNext: start your own cluster with `runstate up`" in output
     assert "\x1b" not in output
     assert not any(map(is_running, children))

@@ -118,19 +118,20 @@ def check_rate(evidence: Evidence) -> Check:
 
 
 def check_spending(evidence: Evidence) -> Check:
-    """The cluster charged exactly what the finished calls cost, and nothing is still reserved."""
+    """The cluster charged exactly what the finished calls cost and the killed ones reserved, and holds nothing."""
     costs = [record.usd for record in evidence.records if isinstance(record, CallFinished)]
     recorded = sum(costs, Decimal(0))
     unfinished = sum(isinstance(record, CallStarted) for record in evidence.records) - len(costs)
+    of_killed = unfinished * RESERVE_USD
     lines = [f"the cluster charged {_usd(evidence.spent_usd)}; the workers recorded {_usd(recorded)}"]
     if evidence.reserved_usd:
         lines.append(f"{_usd(evidence.reserved_usd)} is still reserved, although every job has ended")
     elif unfinished:
         lines += [
-            f"not charged: {_count(unfinished, 'killed call')}, which a real provider might bill;",
-            f"its {_usd(unfinished * RESERVE_USD)} reservation was released when its job's lease expired",
+            f"plus the {_usd(of_killed)} reservation of {_count(unfinished, 'killed call')},",
+            "which a real provider might bill",
         ]
-    exact = evidence.spent_usd == recorded and not evidence.reserved_usd
+    exact = evidence.spent_usd == recorded + of_killed and not evidence.reserved_usd
     return Check("Exact spending", bool(costs) and exact, lines)
 
 

@@ -9,6 +9,7 @@ import { useTimings } from '../support/timings.js';
 import { gated, startClient } from '../support/verbs.js';
 
 const priced = { reserve: 1, limit: 9, cost: Number };
+const released = { onExpiry: 'release' }; // the cluster then deletes an expired reservation after a day
 const rejection = (status, code) => json(status, { error: { code, message: 'rejected' } });
 const on = (pattern, fault) => (request) => (pattern.test(request.path) ? fault : undefined);
 
@@ -33,7 +34,7 @@ describe('a late charge', { concurrency: true }, () => {
 
   it('succeeds without a new reservation if its own is gone', async (t) => {
     const fault = on(/\/(reserve|scopes)$/, rejection(507, 'RESOURCE_EXHAUSTED'));
-    const { balance, server } = await call(t, { fault, before: outlastReservation });
+    const { balance, server } = await call(t, { options: released, fault, before: outlastReservation });
     assert.deepEqual([await balance(), server.warnings], [{ spent: 3, reserved: 0 }, []]);
   });
 
@@ -51,7 +52,7 @@ describe('a late charge', { concurrency: true }, () => {
     it(`is retried after ${fault.body ?? fault}`, async (t) => {
       useTimings({ graceMs: HANG_MS });
       const before = outlastReservation;
-      const { balance, server, proxy, client } = await call(t, { fault: on(path, fault), before });
+      const { balance, server, proxy, client } = await call(t, { options: released, fault: on(path, fault), before });
       assert.match(server.warnings.join(), /failed to charge 3 USD, retrying/);
       proxy.fault = () => undefined;
       await client.close();
