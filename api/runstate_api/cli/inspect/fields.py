@@ -46,7 +46,7 @@ previous_end previous_holder previous_max_outstanding previous_units price_list 
 provisional_period purged quota quotas rate records recurrence rejected release_grant release_hold release_once released
 remaining renew_once replaces requirements resent reservations reserve reserved reset_every resets result_days
 results_after results_path retention_days retried_as retry retry_of revoked samples scale seconds session settings
-settle_by settle_hold settle_reservation since size skipped slot soft_limit spaces spent spread status steps
+settle_by settle_hold settle_reservation shares_cap since size skipped slot soft_limit spaces spent spread status steps
 stored_state suspect suspected suspended target task task_key task_state tasks tentative terms threshold through
 time_zone totals traceparent transient turn type uncharged undelivered under unheard units units_limit units_total
 unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
