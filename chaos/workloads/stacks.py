@@ -35,6 +35,7 @@ async def work(worker: Worker) -> None:
         reserve=RESERVE,
         cost=lambda result: result["cost"],
         timeout=worker.rng.choice((None, 20)),  # with a timeout, the money is reserved through a hold
+        on_expiry="release",  # a killed worker may have reserved for a call that it never recorded
     )
     async def summarize(key: str) -> dict[str, Any]:
         did, cost = worker.unique(), str(PRICE * worker.rng.randint(1, 20))

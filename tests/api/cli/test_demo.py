@@ -67,8 +67,16 @@ def test_good_evidence_passes_all_checks() -> None:
         ({"results": [*GOOD.results, Result(1, "one")]}, "One result per job", "jobs with more than one result: 1"),
         ({"results": [Result(1, "one")] * 2}, "One result per job", "jobs with no result: 2"),
         ({"results": [Result(1, "one"), Result(2, "one")]}, "One result per job", "no worker recorded: 2"),
-        ({"records": [*GOOD.records, *FIRST_CALL_AGAIN]}, "No finished call repeated", "call 1 ran 2 times"),
-        ({"records": [*GOOD.records[:-2], GOOD.records[-1]]}, "No finished call repeated", "no worker resumed it"),
+        (
+            {"records": [*GOOD.records, *FIRST_CALL_AGAIN], "spent_usd": GOOD.spent_usd + RESERVE_USD},
+            "No finished call repeated",
+            "call 1 ran 2 times",
+        ),
+        (
+            {"records": [*GOOD.records[:-2], GOOD.records[-1]], "spent_usd": Decimal("0.0003")},
+            "No finished call repeated",
+            "no worker resumed it",
+        ),
         ({"records": [*GOOD.records, *[Grant(9.0, 9.5)] * 11]}, "Rate limit respected", "11 calls were granted within"),
         ({"records": GOOD.records[1:]}, "Rate limit respected", "1 call started without a grant"),
         ({"spent_usd": Decimal("0.002300000001")}, "Exact spending", "$0.002300000001; the workers recorded $0.0003"),

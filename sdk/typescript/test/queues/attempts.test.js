@@ -66,6 +66,7 @@ describe('an interrupted attempt', { concurrency: true }, () => {
         reserve: 0.4,
         limit: 0.5,
         cost: () => 0.01,
+        onExpiry: 'release',
       });
       const step = stacked ? rs.once(pay, { name: 'step' }) : pay;
       await step(false); // a stack begins with one request once it knows the budget
@@ -86,7 +87,7 @@ describe('an interrupted attempt', { concurrency: true }, () => {
     const provider = t.mock.fn(async () => Response.json({}));
     const meter = new Meter('llm', { rpm: 100, fetch: provider, runstate: rs });
     const body = JSON.stringify({ model: 'small', messages: [] });
-    const plan = rs.once(() => 'stored', { name: 'plan' });
+    const plan = rs.once(() => 'stored', { name: 'plan', key: () => 'plan' });
     await plan();
     const work = async () => {
       await aborted(context().signal);
@@ -111,11 +112,11 @@ describe('an interrupted attempt', { concurrency: true }, () => {
     const { rs, server } = started;
     await rs.setup({ limits: { search: { max: 1, per: 'hour' } }, slots: { browser: { max: 1 } } });
     const [run, holder] = [rs.scope(await rs.runId()), gated()];
-    const holding = rs.once(holder, { name: 'plan' })();
+    const holding = rs.once(holder, { name: 'plan', key: () => 'plan' })();
     await Promise.all([holder.started, rs.take('search'), run.pool('browser').acquire(), run.claim('a').acquire()]);
     const pending = await rs.queue('unserved').send('tides');
     const waits = [
-      rs.once(assert.fail, { name: 'plan' }),
+      rs.once(assert.fail, { name: 'plan', key: () => 'plan' }),
       rs.slots('browser', assert.fail),
       () => rs.take('search'),
       () => run.quota('search').take(),
@@ -143,7 +144,7 @@ describe('an interrupted attempt', { concurrency: true }, () => {
     const draft = rs.once(() => rs.sleep('nap', '1h').catch(() => 'half a draft'), { name: 'draft', attempts: 1 });
     const { outcome } = await runJob(started, draft, { timeout: 0.5 });
     await assert.rejects(outcome, /exceeded its timeout/);
-    assert.equal(await rs.once(() => context().attempt, { name: 'draft' })(), 1);
+    assert.equal(await rs.once(() => context().attempt, { name: 'draft', key: () => 'draft' })(), 1);
   });
 
   it('of consume is refused too', async (t) => {

@@ -211,7 +211,7 @@ for (const kind of ['serve', 'consume']) {
       const { rs, work } = await startWithTask(t);
       await assert.rejects(work(rs.budget('typo', String, { reserve: 1 })), NotFoundError);
       await assert.rejects(work(rs.budget('llm', String, { reserve: 1, limit: 7 })), { name: 'ConflictError' });
-      assert.equal(await work(rs.budget('llm', String, { reserve: 1 })), 'SUCCEEDED');
+      assert.equal(await work(rs.budget('llm', String, { reserve: 1, limit: 1 })), 'SUCCEEDED');
     });
 
     it('uses an attempt if the rejection comes from inside the handler', async (t) => {
