@@ -48,7 +48,7 @@ class Meter:
         budget: The spending limit in dollars, in whole cents, such as `"50"`.
         budgets: Further budgets in dollars, by their exact names. Each is an amount, a dict of `limit`, `per`, `by`
             and `warn_at` as in `setup`, or `{}` for a budget that exists. A call is charged to at most four budgets.
-            An empty dict turns off the warning that other meters charge its models to a budget that it lacks.
+            An empty dict, with no other budget, makes a meter that charges nothing, even to a budget of its name.
         reserve: `"strict"` reserves a call's worst-case price. `"estimate"` reserves its expected price, so a small
             budget admits more calls, but those in progress can exceed it.
         stopped_streams: What a stream that ends early is charged. `"estimate"` charges its input and the larger of

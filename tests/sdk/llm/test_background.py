@@ -1,6 +1,7 @@
 """A background response is charged its reservation until any process sees its usage."""
 
 import asyncio
+import json
 import pickle  # noqa: TID251  users hand meters to other processes
 from decimal import Decimal
 
@@ -13,6 +14,7 @@ from runstate.llm import Meter
 from runstate.testing import server
 from tests.sdk.llm.conftest import Cluster
 from tests.sdk.llm.test_charges import HOST, client_of, event, streaming
+from tests.sdk.support.fixtures import cases
 
 pytestmark = pytest.mark.slow
 
@@ -137,6 +139,15 @@ def test_a_retrieval_charges_the_prices_of_the_request_and_corrects_its_tokens(c
     send(cluster.meter(**options, runstate=cluster.server.client()), "GET", PATH, DONE)
     assert cluster.money() == (BILL, 0)
     assert cluster.quota("output_tpm")["remaining"] == 0
+
+
+@pytest.mark.parametrize(("label", "note"), cases("llm_paid", "labels"))
+def test_both_sdks_label_a_hold_alike(cluster, label, note):
+    create(cluster.meter(prices=PRICES))
+    url = f"{cluster.server.url}/v1/spaces/{cluster.server.space_id}/holds/find"
+    headers = {"authorization": f"Bearer {cluster.server.api_key}"}
+    found = httpx2.post(url, json={"label": label}, headers=headers, trust_env=False, timeout=HANG_SECONDS)
+    assert json.loads(found.json()["hold"]["note"]) == note
 
 
 def test_a_meter_without_a_budget_settles_at_once(cluster, settlements):

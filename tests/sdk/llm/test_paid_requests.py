@@ -87,6 +87,18 @@ def test_an_image_in_a_block_is_charged_by_the_block_alone(cluster):
     assert cluster.money() == (Decimal("0.04"), 0)
 
 
+def test_an_endpoint_counts_an_image_as_a_call_and_raises_the_refusal_of_a_video(cluster, caplog):
+    meter = cluster.meter(provider="openai")
+    case = cases("llm_paid", "media")[0]
+    provider = httpx2.MockTransport(lambda _: httpx2.Response(200, json=case["reply"]))
+    with httpx2.Client(verify=False, trust_env=False, timeout=HANG_SECONDS) as agent:
+        with meter.endpoint(HOST, transport=provider) as url:
+            agent.post(url + case["path"], **arguments(case))
+        assert (cluster.money(), caplog.messages) == ((Decimal(case["charge"]), 0), [])
+        with pytest.raises(ConfigError, match=REFUSED), meter.endpoint(HOST, transport=provider) as url:
+            agent.post(url + "/v1/videos")
+
+
 def test_free_requests_and_a_batch_pass_a_budget(meter, caplog):
     meter.instrument("https://a.test")
     for path in ("messages/count_tokens", "moderations", "files", "vector_stores", "vector_stores/vs_1/file_batches"):

@@ -21,6 +21,7 @@ from runstate import errors
 from runstate._runtime.reporting import escape_record
 from runstate.llm import requests
 from runstate.llm.accounting import Account
+from runstate.llm.paid import is_paid_post
 from runstate.llm.servers import ENDPOINTS
 
 HOST = "127.0.0.1"
@@ -44,7 +45,7 @@ class Forwarder:
     """Serves one secret path for each provider.
 
     Attributes:
-        calls: The number of requests to an API that the meter understands.
+        calls: The number of requests that are known to cost money.
         refusal: The error of a cap or of an ended run or attempt, or else that of the latest call if it was refused.
     """
 
@@ -117,7 +118,8 @@ class Forwarder:
             ended.set_result(None)
 
     async def _forward(self, request: web.Request, outgoing: Any) -> web.StreamResponse:
-        is_call = outgoing.method == "POST" and requests.api_of(outgoing.url.path) is not None
+        is_paid = requests.api_of(outgoing.url.path) is not None or is_paid_post(outgoing.url.host, outgoing.url.path)
+        is_call = outgoing.method == "POST" and is_paid
         self.calls += is_call
         try:
             reply = await self._transport.handle_async_request(outgoing)

@@ -12,6 +12,7 @@ import { untilInterrupted } from '../operations/durable/state/regions.js';
 import { outsideHistory } from '../operations/durable/state/routines.js';
 import type { Accountant } from './accounting.js';
 import { at } from './formats/fields.js';
+import { isPaidPost } from './paid.js';
 import { apiOf, isSigned } from './requests.js';
 import { checkUrl, endpoints } from './servers.js';
 
@@ -126,7 +127,8 @@ class Forwarder {
   }
 
   async #forward(url: URL, init: RequestInit, response: ServerResponse): Promise<void> {
-    const isCall = init.method === 'POST' && apiOf(unescape(url.pathname)) !== undefined;
+    const calledPath = unescape(url.pathname);
+    const isCall = init.method === 'POST' && (apiOf(calledPath) !== undefined || isPaidPost(url.hostname, calledPath));
     this.calls += Number(isCall);
     let reply: Response;
     try {

@@ -43,8 +43,8 @@ const OPTIONS = [
 export interface MeterOptions extends MeterLimits {
   /**
    * Further budgets in dollars, by name, such as `{ 'per-request': { limit: '0.50', per: 'run' } }`. A call reserves from
-   * all of its budgets, at most four, or from none. `{}` uses a budget that must exist. Empty `budgets`
-   * turn off the warning that other meters charge its models to a budget that it lacks.
+   * all of its budgets, at most four, or from none. `{}` uses a budget that must exist. Empty `budgets`,
+   * with no other budget, make a meter that charges nothing, even to a budget of its name.
    */
   budgets?: Readonly<Record<string, Amount | MeterBudget>> | undefined;
   /**

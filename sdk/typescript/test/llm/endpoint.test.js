@@ -160,7 +160,7 @@ describe('meter.endpoint', { concurrency: true }, () => {
   it('throws another refusal only if no call followed', async (t) => {
     const { meter, warnings } = await start(t, { concurrency: 1, timeout: 0 });
     const statuses = await meter.endpoint(PROVIDER, async (url) => [
-      (await meter.call('small', () => ask(url), { inputTokens: 1 })).status,
+      (await meter.call('small', () => ask(url), { inputTokens: 1, maxOutputTokens: 4096 })).status,
       (await ask(url)).status,
     ]);
     assert.deepEqual(statuses, [503, 200]);

@@ -84,6 +84,18 @@ describe('a paid request', { concurrency: true }, () => {
     assert.deepEqual(await balance(), { spent: 0.04, reserved: 0 });
   });
 
+  it('counts as a call of an endpoint, which throws its refusal', async (t) => {
+    const [picture] = cases('llm_paid', 'media');
+    const { meter, balance, server } = await start(t, picture);
+    const post = (path) =>
+      meter().endpoint('http://provider.test', async (url) =>
+        (await fetch(url + path, argumentsOf(picture)[1])).text(),
+      );
+    await post(picture.path);
+    assert.deepEqual([(await balance()).spent, server.warnings], [Number(picture.charge), []]);
+    await assert.rejects(post('/v1/videos'), /are refused/);
+  });
+
   it('is none that is free, and no batch', async (t) => {
     const { meter, sent, server } = await start(t);
     const { fetch } = meter();
