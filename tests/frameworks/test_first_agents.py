@@ -32,7 +32,7 @@ def for_the_lead(block: Block) -> Block:
 
 @pytest.mark.parametrize("language", ["python", "ts"])
 @pytest.mark.parametrize("has_lead", [False, True], ids=["alone", "under a lead"])
-def test_agent_answers_and_a_repeated_input_costs_nothing(memory, provider, tmp_path, language, has_lead):
+def test_agent_answers_and_a_repeated_key_costs_nothing(memory, provider, tmp_path, language, has_lead):
     support, worker, producer, lead = files_in(language)
     worker = replace(worker, text=worker.text.replace("serve()", CHECKED[language]))
     producer.printed = ANSWER
