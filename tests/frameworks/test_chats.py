@@ -98,7 +98,8 @@ def test_long_chat_answers_each_message_once_through_kills_and_deploys(service, 
     assert " ".join(service.replies()).split() == sent
     assert service.page_sizes == {PAGE_CHARACTERS}
     assert len(set(job_ids)) < len(sent), "no follow-up has reached a running turn"
-    calls = sum(step.kind == "model" for id_ in set(job_ids) for step in turns.job(id_).steps())
+    steps = [step for id_ in set(job_ids) for step in turns.job(id_).steps()]
+    calls = sum(step.kind == "model" and step.state != "discarded" for step in steps)
     assert 0 <= len(service.requests) - calls <= TURNS // 10, "an incident repeats only the call in progress"
     third = len(quiet_seconds) // 3
     medians = [round(1000 * statistics.median(quiet_seconds[at * third : (at + 1) * third])) for at in range(3)]

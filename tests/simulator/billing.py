@@ -155,6 +155,8 @@ class BillingOperator:
     def check_costs(self, billed, *, may_estimate):
         """Yield the differences between the provider's bill, the costs of the jobs and the spending of their runs."""
         finished_ids = set(Path("replies").read_text().split())
+        if not finished_ids:
+            yield "no call has finished"
         for request, (run, job) in self._requests.items():
             cost = job.cost()
             estimated = Decimal(self._call("GET", f"/tasks/{job.id}/cost").body["estimatedCost"])

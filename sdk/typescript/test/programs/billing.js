@@ -3,6 +3,7 @@
 import { appendFileSync } from 'node:fs';
 import runstate, { child, context, Meter, use } from 'runstate-cluster-sdk';
 
+const PRICES = { 'gpt-4o': { input: '2.50', output: '10' } }; // a simulated worker cannot load the price list
 const OPTIONS = { concurrency: 8 };
 
 export function serveBilling({ run, provider, caps }) {
@@ -11,7 +12,7 @@ export function serveBilling({ run, provider, caps }) {
     customers: { limit: caps.customers, by: 'customer' },
     requests: { limit: caps.requests, per: 'run' },
   };
-  const meter = new Meter('openai', { provider: 'openai', budget: caps.openai, budgets });
+  const meter = new Meter('openai', { budget: caps.openai, budgets, prices: PRICES });
 
   async function askModel({ request, options }, topic) {
     const messages = [{ role: 'user', content: `${request}: ${topic}` }];
