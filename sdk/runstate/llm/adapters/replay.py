@@ -33,6 +33,7 @@ from runstate.errors import LeaseLostError, StoppedError
 from runstate.llm.adapters.bodies import AsyncBody, with_body
 from runstate.llm.adapters.exchanges import Exchange
 from runstate.llm.adapters.queued_bodies import Item, Items, queued_body
+from runstate.llm.adapters.recalled_context import recall_context
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import Identity
 from runstate.llm.adapters.streamed_call import StreamedCall
@@ -206,6 +207,7 @@ class RecordedCall:
     async def _respond(self, send: Send) -> Any:
         """Send the request. Send it once more if Claude rejects the thinking that an earlier attempt received."""
         execution = self._call.execution
+        recall_context(self._call.routine, self._api, self._body)
         response = await self._send_once(send, self._request, self._body)
         if self._api != "messages" or response.status_code != 400 or not execution.store.is_resumed:
             return response

@@ -28,6 +28,7 @@ import { withBody } from './bodies.js';
 import { exactObject, type Json, textAt } from './formats/fields.js';
 import { Summary } from './formats/summaries.js';
 import type { Reader } from './readers.js';
+import { recallContext } from './recalled-context.js';
 import { recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
 import { refuse } from './refusals.js';
 import type { Identity } from './request-identity.js';
@@ -275,6 +276,7 @@ export class RecordedCall implements Recorder, OpenStream {
       this.#waitingSince = now();
       return outsideHistory(() => request.send(signal, this, changes));
     };
+    recallContext(this.#routine, request.api, request.body);
     const response = await send();
     if (request.api !== 'messages' || response.status !== 400 || !execution.store.isResumed) return response;
     const changes = withoutStaleThinking(request, await response.clone().text());
