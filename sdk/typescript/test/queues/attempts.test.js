@@ -141,7 +141,11 @@ describe('an interrupted attempt', { concurrency: true }, () => {
   it('releases the key of a function that swallowed a refusal', async (t) => {
     const started = await start(t);
     const { rs } = started;
-    const draft = rs.once(() => rs.sleep('nap', '1h').catch(() => 'half a draft'), { name: 'draft', attempts: 1 });
+    const draft = rs.once(() => rs.sleep('nap', '1h').catch(() => 'half a draft'), {
+      name: 'draft',
+      key: () => 'draft',
+      attempts: 1,
+    });
     const { outcome } = await runJob(started, draft, { timeout: 0.5 });
     await assert.rejects(outcome, /exceeded its timeout/);
     assert.equal(await rs.once(() => context().attempt, { name: 'draft', key: () => 'draft' })(), 1);
