@@ -41,6 +41,7 @@ from runstate.verbs.durable.fake_job import fake_routine
 from runstate.verbs.runs import POOL_USE, USE, Run, Use, outlives_job, used_run
 
 FIELDS_MAX = 32  # of a queue's item, among which a reply is looked for
+_LAST_SENDER = "_runstate_sender"  # the attribute of a queue that has the owner of its last message
 
 _THREAD_REMEDY = "Submit the work to a ThreadPoolExecutor instead."
 _QUEUE_REMEDY = (
@@ -113,8 +114,7 @@ _TAKEN: ContextVar[tuple[_Taken, ...]] = ContextVar("runstate_taken", default=()
 _HAS_CONTEXT = ContextVar("runstate_has_context", default=False)
 _HAS_CONTEXT.set(True)
 
-# The owner of each reply in a queue, and of each queue's last message.
-_senders: weakref.WeakKeyDictionary[object, _Owner] = weakref.WeakKeyDictionary()
+_senders = weakref.WeakKeyDictionary[_Reply, _Owner]()  # of the replies in queues
 
 
 def _weak[T](value: T | None) -> Callable[[], T | None]:
@@ -236,7 +236,7 @@ def _hook_queue(kind: Any) -> None:
 
     def get_from_owner(self: object) -> object:
         item = get(self)
-        if _senders:
+        if _LAST_SENDER in vars(self):
             _note_taken(self, item)
         return item
 
@@ -256,18 +256,24 @@ def _fields_of(item: object) -> Iterable[object] | None:
 
 
 def _note_put(inbox: object, item: object) -> None:
-    if (fields := _fields_of(item)) is not None:
-        owner = _senders[inbox] = _Owner()
-        _senders.update({field: owner for field in fields if isinstance(field, _REPLIES)})
+    if (fields := _fields_of(item)) is None:
+        return
+    owner = _Owner()
+    replies = [field for field in fields if isinstance(field, _REPLIES)]
+    _senders.update(dict.fromkeys(replies, owner))
+    # Tasks that have outlived their blocks may pass a pooled value among them, such as an API key.
+    if replies or owner.is_open:
+        vars(inbox)[_LAST_SENDER] = owner
 
 
 def _note_taken(inbox: object, item: object) -> None:
-    if (last_sender := _senders.get(inbox)) is None or (fields := _fields_of(item)) is None:
+    if (fields := _fields_of(item)) is None:
         return
     use = USE.get()
     replies = [field for field in fields if isinstance(field, _REPLIES)]
     taken = [_Taken(owner, weakref.ref(reply), use) for reply in replies if (owner := _senders.pop(reply, None))]
     # A message without a reply could be a pooled value. But a reader that has outlived its block is a shared loop.
+    last_sender = vars(inbox)[_LAST_SENDER]
     if not replies and use is not None and use.has_exited and not last_sender.has_run(used_run()):
         taken = [_Taken(last_sender, None, use)]
     if taken:  # a reader may collect a batch

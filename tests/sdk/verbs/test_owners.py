@@ -269,9 +269,10 @@ def test_a_shared_task_does_not_bill_the_customer_who_has_started_it(client, nam
     assert [request_of(client, customer).spent(name) for customer in CUSTOMERS] == [1, 0]
 
 
-def test_tasks_keep_their_runs_after_their_blocks_and_share_a_pool_of_connections(client, name, caplog):
+@pytest.mark.parametrize("lent", [object(), "an API key"], ids=["connection", "value"])
+def test_tasks_keep_their_runs_after_their_blocks_and_share_a_pool(client, name, caplog, lent):
     connections = asyncio.Queue()
-    connections.put_nowait(object())
+    connections.put_nowait(lent)
 
     async def work():
         connections.put_nowait(await connections.get())

@@ -130,7 +130,7 @@ async def large_or_abandoned_step():
 async def steps_in_executor():
     @runstate.step
     def without_context():
-        effect(f"executor in {PHASE}" if BLOCKING else "executor")  # only the worker's executor passes the context
+        effect("executor")
 
     @runstate.step
     def with_context():

@@ -1,1 +1,0 @@
-export { refuseWait, warnIfLate, warnIfUnrecorded, warnIfUnstreamed } from '../owners.js';
