@@ -8,7 +8,7 @@
 
 import { ConfigError, NonRetryableError } from '../errors.js';
 import type { Budget } from '../operations/billing/budgets.js';
-import { type Execution, routines, runningAttempts } from '../operations/durable/state/routines.js';
+import { type Execution, runningAttempts } from '../operations/durable/state/routines.js';
 import { currentJob } from '../operations/job-context.js';
 import { callStorage } from '../runtime/call-state.js';
 import { followsUse, hasJobOrRun } from './current-run.js';
@@ -74,15 +74,15 @@ export function checkBudgets(home: Run, what: string, budgets: readonly (Budget 
  * Such a task waits for a slot, and then starts in the context of the task that has freed it.
  */
 export function checkRequest(what: string, content: string): void {
-  const routine = routines.getStore();
-  if (routine === undefined && usedRun.getStore() === undefined) return;
   if (!(content.includes('"_background":{') && content.includes('"disposition":{'))) return;
+  const execution = [...runningAttempts].find(({ job }) => job === currentJob());
+  if (execution === undefined && usedRun.getStore() === undefined) return;
   const error = refusal(
     what,
     "Mastra's background tasks can run one customer's tool as part of another's job or request. Turn " +
       '`backgroundTasks` off, and send background work to a sub-agent.',
   );
-  routine?.execution.end.stop(error);
+  execution?.end.stop(error); // the provider's client wraps the error
   throw error;
 }
 
