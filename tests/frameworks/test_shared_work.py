@@ -43,7 +43,8 @@ asyncio.run(main())
 BACKGROUND_TASKS = {
     "import { createTool }": "import { Mastra } from '@mastra/core';\nimport { createTool }",
     "    id: 'refund',": "    id: 'refund',\n    background: { enabled: true },",
-    "async function runAgent": "new Mastra({ agents: { clerk }, backgroundTasks: { enabled: true } });\nasync function runAgent",
+    "async function runAgent": "new Mastra({ agents: { clerk }, backgroundTasks: { enabled: true } });\n"
+    "async function runAgent",
 }
 MASTRA_WORKER = "await runstate.serve({ queues: [runstate.agent('clerks', runAgent, { lease: '10m' })] });\n"
 

@@ -37,7 +37,6 @@ from runstate._operations.pool_work import POOL_JOB, is_settled
 from runstate._runtime.frame_leases import stack
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import ConfigError, NonRetryableError
-from runstate.verbs.durable.fake_job import fake_routine
 from runstate.verbs.runs import POOL_USE, USE, Run, Use, outlives_job, used_run
 
 FIELDS_MAX = 32  # of a queue's item, among which a reply is looked for
@@ -108,6 +107,7 @@ class _Taken:
         return self.reply is None or ((reply := self.reply()) is not None and not _has_arrived(reply))
 
 
+IN_FAKE_JOB = ContextVar("runstate_in_fake_job", default=False)  # of `runstate.testing.job`
 _STARTER: ContextVar[_Owner | None] = ContextVar("runstate_starter", default=None)  # of a plain thread
 _TAKEN: ContextVar[tuple[_Taken, ...]] = ContextVar("runstate_taken", default=())
 # Tasks and `asyncio.to_thread` inherit the context in which the SDK was imported. A new thread does not.
@@ -152,7 +152,7 @@ def _hook_pools() -> None:
         if isinstance(pool, pickling_pool):
             return submit(pool, function, *args, **kwargs)
         work = partial(function, *args, **kwargs)
-        if _has_owner() or fake_routine() is not None:
+        if _has_owner() or IN_FAKE_JOB.get():
             work = partial(copy_context().run, _run_for_owner, work)
         else:
             work = partial(_run_without_owner, work, _STARTER.get(), has_context=not _is_stray())
@@ -395,7 +395,7 @@ def check_job(what: str) -> None:
 def require_job(what: str) -> None:
     """Like `check_job`, for a step. Also raise if it belongs in a history that the caller lacks."""
     check_job(what)
-    if ROUTINE.get() is None and fake_routine() is None:
+    if ROUTINE.get() is None and not IN_FAKE_JOB.get():
         _refuse_lost_job(what)
         warn_if_unrecorded(what)
 

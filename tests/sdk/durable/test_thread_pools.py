@@ -7,7 +7,7 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
-from runstate import ConfigError, step, use
+from runstate import ConfigError, step, testing, use
 from runstate._operations.durable.engine import gate
 from tests.sdk.durable.old_histories import OldHistory
 from tests.sdk.durable.scene import define
@@ -191,6 +191,11 @@ def test_the_work_of_a_failed_job_is_interrupted(scene):
         assert "a bug" in scene.finish()
         has_ended.set()
     assert (type(charges[0].exception()).__name__, scene.effects) == ("Interrupted", [])
+
+
+def test_a_pool_works_for_the_job_of_a_unit_test():
+    with testing.job(answers=[True]):
+        assert run_tool(runstate.ask, question="Refund?") is True
 
 
 def test_thread_pools_is_a_flag_of_a_durable_queue(client):

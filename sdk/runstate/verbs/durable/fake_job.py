@@ -20,6 +20,7 @@ from runstate.errors import ConfigError, NonRetryableError, ValidationError
 from runstate.keys import check_name, hash_args
 from runstate.signals import Flag
 from runstate.units import check_count
+from runstate.verbs import owners
 from runstate.verbs.context import RunContext, RunInfo, context, use_context
 from runstate.verbs.jobs import Question
 
@@ -86,7 +87,9 @@ def job(
     pending = _parse_messages({} if messages is None else messages)
     execution = _Execution(pending, _parse_answers(answers), check_count(version, "version"))
     handler = RunContext(RunInfo("test-run", "test"), Flag(), key="test-key", job_id="test-job")
-    with use_context(handler, None), setting(_ROUTINE, FakeRoutine(execution, "test-key")):
+    owners.install()
+    routine = FakeRoutine(execution, "test-key")
+    with use_context(handler, None), setting(_ROUTINE, routine), setting(owners.IN_FAKE_JOB, True):
         yield execution.job
 
 

@@ -8,6 +8,7 @@
 
 import { ConfigError, NonRetryableError } from '../errors.js';
 import type { Budget } from '../operations/billing/budgets.js';
+import { markFinal } from '../operations/consuming/verdicts.js';
 import { type Execution, runningAttempts } from '../operations/durable/state/routines.js';
 import { currentJob } from '../operations/job-context.js';
 import { callStorage } from '../runtime/call-state.js';
@@ -82,12 +83,12 @@ export function checkRequest(what: string, content: string): void {
     "Mastra's background tasks can run one customer's tool as part of another's job or request. Turn " +
       '`backgroundTasks` off, and send background work to a sub-agent.',
   );
-  execution?.end.stop(error); // the provider's client wraps the error
+  execution?.end.stop(error); // a framework may drop the error
   throw error;
 }
 
 function refusal(what: string, cause: string): NonRetryableError {
-  return new NonRetryableError(`${what} was refused, because ${cause}`);
+  return markFinal(new NonRetryableError(`${what} was refused, because ${cause}`)); // also inside a client's error
 }
 
 /** Warns of a call that has neither a job nor a run from `use`, while this process runs a durable job. */
