@@ -84,6 +84,34 @@ MUTANTS = {
         "list(self._parts.values())[:1]:",
         "agent(step(sequence(model(), raise_()), attempts=8), streams=True)",
     ),
+    # The work of a thread pool lost its customer's run, so `once` gave one customer's result to another.
+    "pool-without-owner": Mutant(
+        "verbs/owners.py",
+        "    POOL_USE.set(USE.get())\n",
+        "    USE.set(None)\n",
+        "customers",
+    ),
+    # A task that jobs share did the work of one customer in the run of another.
+    "shared-task": Mutant(
+        "verbs/owners.py",
+        "_TAKEN.set((*(each",
+        "tuple((*(each",
+        "customers",
+    ),
+    # Two visitors who sent one prompt shared a job.
+    "input-as-key": Mutant(
+        "verbs/queues/job_keys.py",
+        "(send_id or secrets.token_hex(16))[:SUFFIX_CHARACTERS]",
+        "0",
+        "customers",
+    ),
+    # The key of a `once` function omitted the customer that it had captured.
+    "closure-outside-key": Mutant(
+        "verbs/once/call_keys.py",
+        "is_old = _keeps_old_keys()",
+        "is_old = True",
+        "customers",
+    ),
 }
 
 

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 
-from tests.simulator.scenarios import BILLING, BOOKING
+from tests.simulator.scenarios import BILLING, BOOKING, CUSTOMERS
 from tests.simulator.world import patches
 from tests.simulator.world.kernel import BEGIN, KERNEL
 
@@ -68,6 +68,7 @@ class Runner:
         self._workload_trials = {
             BOOKING: importlib.import_module("tests.simulator.booking").BookingTrial,
             BILLING: importlib.import_module("tests.simulator.billing").BillingTrial,
+            CUSTOMERS: importlib.import_module("tests.simulator.customers").CustomersTrial,
         }
         patches.seed_hashes(each for name, each in sys.modules.items() if name.startswith("runstate_api."))
         gc.collect()

@@ -33,9 +33,10 @@ REQUESTS_PER_NODE = 5  # about
 # Each takes the place of a program. Its trial, and the Python interpreter of its workers, are modules of that name.
 BOOKING = "booking"
 BILLING = "billing"
-WORKLOADS = (BOOKING, BILLING)
-BILLING_INCIDENTS = ("kill", "kill", "kill", "partition", "outage", "shutdown", "cancel-any", "delay", "lost-reply")
-BILLING_REQUESTS = 100  # about
+CUSTOMERS = "customers"
+WORKLOADS = (BOOKING, BILLING, CUSTOMERS)
+WORKLOAD_INCIDENTS = ("kill", "kill", "kill", "partition", "outage", "shutdown", "cancel-any", "delay", "lost-reply")
+WORKLOAD_REQUESTS = 100  # about
 
 
 @dataclass(frozen=True)
@@ -106,11 +107,11 @@ def _incident(text):
     return int(number), kind
 
 
-def draw_billing(mode, seed):
-    rng = random.Random(f"billing scenario {seed}")
-    kinds = rng.choices(BILLING_INCIDENTS, k=rng.choice([0, 1, 2, 3, 3]))
-    numbers = sorted(rng.sample(range(1, BILLING_REQUESTS), len(kinds)))
-    return Scenario(mode, BILLING, tuple(zip(numbers, kinds, strict=True)), seed)
+def draw_workload(workload, mode, seed):
+    rng = random.Random(f"{workload} scenario {seed}")
+    kinds = rng.choices(WORKLOAD_INCIDENTS, k=rng.choice([0, 1, 2, 3, 3]))
+    numbers = sorted(rng.sample(range(1, WORKLOAD_REQUESTS), len(kinds)))
+    return Scenario(mode, workload, tuple(zip(numbers, kinds, strict=True)), seed)
 
 
 def draw_scenario(mode, seed):

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from tests.generator.language.compositions import enumerate_failures_beside_waits, enumerate_programs
-from tests.simulator.scenarios import BOOKING, INCIDENTS, Scenario, draw_billing, draw_scenario
+from tests.simulator.scenarios import BOOKING, INCIDENTS, Scenario, draw_scenario, draw_workload
 
 # With these bounds, the enumeration for all kinds of worker takes about an hour on two cores.
 SIZE_WITH_INCIDENTS = 2
@@ -43,8 +43,8 @@ def search_booking(simulator, mode, stride=1):
     yield from simulator.run_all(replace(calm, incidents=(pair,)) for pair in pairs[::stride])
 
 
-def search_billing(simulator, mode, seeds):
-    return simulator.run_all(draw_billing(mode, seed) for seed in seeds)
+def search_workload(simulator, workload, mode, seeds):
+    return simulator.run_all(draw_workload(workload, mode, seed) for seed in seeds)
 
 
 def search_at_random(simulator, mode, seeds):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulator.billing import BilledCall, check_cost
 from tests.simulator.scenarios import BILLING, Scenario
-from tests.simulator.search import search_billing
+from tests.simulator.search import search_workload
 
 
 def test_the_bill_stays_within_each_cap_and_equals_the_costs_of_the_jobs(simulator, mode):
@@ -17,7 +17,7 @@ def test_the_bill_stays_within_each_cap_and_equals_the_costs_of_the_jobs(simulat
 
 
 def test_random_caps_and_incidents_pass(simulator, mode):
-    runs = search_billing(simulator, mode, range(1, 3))
+    runs = search_workload(simulator, BILLING, mode, range(1, 3))
     assert [f"{scenario.command}: {outcome.problems[0]}" for scenario, outcome in runs if outcome.problems] == []
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tests.simulator.world.network import connect_sdk
 from tests.simulator.world.patches import seed_hashes
+from tests.simulator.world.process_patches import confine_patches
 from tests.simulator.world.waiting import Lock, SharedStateLock
 
 PER_PROCESS = ("runstate.", "tests.generator.interpreter.")
@@ -23,6 +24,7 @@ def import_copy(folder, server, *others):
     sys.path.remove(str(folder))
     modules = {name: sys.modules[name] for name in _copied()}
     seed_hashes(modules.values())
+    confine_patches(modules)
     connect_sdk(modules["runstate._transport.http"], server)
     # Otherwise each fork would spend a third of its time on loading the prices.
     modules["runstate.llm.prices"]._look_up(None, None, None, None, "gpt-4o")

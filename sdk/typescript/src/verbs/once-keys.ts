@@ -8,7 +8,6 @@ import type { Session } from '../session/session.js';
 import { toolOptions } from './wrapper.js';
 
 const NAMES_MAX = 10_000; // pairs of a run and a name that a client remembers
-const SDK_DIRECTORY = import.meta.url?.replace(/verbs\/[^/]*$/, '');
 
 /** The program's data in the options that the AI SDK passes to a tool. */
 export interface ContextData {
@@ -51,7 +50,9 @@ export interface Definition {
 }
 
 export function define(fn: AnyFunction): Definition {
-  const caller = getCallSites(8, { sourceMap: false }).find(({ scriptName }) => !scriptName.startsWith(SDK_DIRECTORY));
+  const sites = getCallSites(8, { sourceMap: false });
+  const sdk = sites[0]!.scriptName.replace(/verbs[/\\]once-keys\.js$/, ''); // its directory, or the bundle that has it
+  const caller = sites.find(({ scriptName }) => !scriptName.startsWith(sdk));
   return { fn: new WeakRef(unwrap(fn)), scriptId: caller?.scriptId };
 }
 

@@ -3,9 +3,10 @@
 import runstate from 'runstate-cluster-sdk';
 import { serveBilling } from '../programs/billing.js';
 import { serveBookings } from '../programs/booking.js';
+import { serveCustomers } from '../programs/customers.js';
 import { Interpreter } from '../programs/generated-interpreter.js';
 
-const WORKLOADS = { booking: serveBookings, billing: serveBilling };
+const WORKLOADS = { booking: serveBookings, billing: serveBilling, customers: serveCustomers };
 const serveGenerated = (settings) => new Interpreter(settings).serve();
 
 const { connection, settings } = JSON.parse(process.argv[2]);

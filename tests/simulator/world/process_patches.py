@@ -1,0 +1,41 @@
+"""Confine the SDK's patches of pools, threads and queues to the simulated process whose copy has made them.
+
+All copies patch the same classes, so one would otherwise hide the caller's context from the next.
+"""
+
+import asyncio
+import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.simulator.world.kernel import KERNEL
+
+OWNERS = "runstate.verbs.owners"
+QUEUES = [kind for module in (queue, asyncio) for kind in (module.Queue, module.LifoQueue, module.PriorityQueue)]
+METHODS = [
+    (ThreadPoolExecutor, "submit"),
+    (threading.Thread, "start"),
+    *((kind, name) for kind in QUEUES for name in ("_put", "_get")),
+]
+
+_originals = {}
+_patched = {}  # by the module `OWNERS` of each copy
+
+
+def confine_patches(modules):
+    """Let a new copy of the SDK install its patches, which then apply only while its process runs."""
+    for kind, name in METHODS:
+        setattr(kind, name, _originals.setdefault((kind, name), getattr(kind, name)))
+    modules[OWNERS].install()
+    _patched[modules[OWNERS]] = {(kind, name): getattr(kind, name) for kind, name in METHODS}
+    for kind, name in METHODS:
+        setattr(kind, name, _dispatcher(kind, name))
+
+
+def _dispatcher(kind, name):
+    def dispatch(*args, **kwargs):
+        modules = KERNEL.current.process.modules
+        methods = _originals if modules is None else _patched[modules[OWNERS]]
+        return methods[kind, name](*args, **kwargs)
+
+    return dispatch
