@@ -28,6 +28,7 @@ class JobStream:
     def __init__(self, outbox: Outbox, choice: Choice) -> None:
         self.outbox = outbox
         self.choice = choice
+        self.shows_every_call = False  # even those that ask for no stream, if the job has begun that way
         self._named: defaultdict[int, dict[tuple[str, int], Part]] = defaultdict(dict)  # by routine, name and count
         self._calls: dict[str, CallParts] = {}  # those that records name, by their keys
         self._latest: CallParts | None = None  # of the model call that began last

@@ -29,7 +29,7 @@ export class StreamedCall {
 
   constructor({ name, number }: Routine, stream: JobStream, api: Api, asksForStream: boolean) {
     this.#stream = stream;
-    this.#choice = asksForStream ? stream.choice : onlyNamedTools(stream.choice);
+    this.#choice = asksForStream || stream.showsEveryCall ? stream.choice : onlyNamedTools(stream.choice);
     this.#api = api;
     this.#parts = stream.newCall(name, number);
     this.summary = new Summary(api, this.#choice.text ? this.#parts.add('model') : undefined);

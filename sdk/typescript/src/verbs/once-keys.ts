@@ -2,12 +2,13 @@
 
 import { getCallSites } from 'node:util';
 import { isPlainObject, NotJson } from '../json.js';
-import { canonicalJson } from '../keys.js';
+import { canonicalJson, hashArguments } from '../keys.js';
 import { type AnyFunction, unwrap } from '../operations/call-tracking.js';
+import { currentJob } from '../operations/job-context.js';
 import type { Session } from '../session/session.js';
 import { toolOptions } from './wrapper.js';
 
-const NAMES_MAX = 10_000; // pairs of a run and a name that a client remembers
+const NAMES_MAX = 10_000; // that a client remembers, in all runs
 
 /** The program's data in the options that the AI SDK passes to a tool. */
 export interface ContextData {
@@ -43,33 +44,49 @@ export function contextData(args: readonly unknown[]): ContextData {
   return { plain, opaque };
 }
 
-/** A function, and the load of the script that has passed it to `once`. */
+/** One call of `once`. */
 export interface Definition {
   fn: WeakRef<AnyFunction>;
+  /** A hash of the function's source. */
+  source: string;
+  /** The load of the script that has made the call. */
   scriptId: string | undefined;
+  /** The job and the attempt that have made it. */
+  jobId: string | undefined;
+  attempt: WeakRef<object> | undefined;
 }
 
 export function define(fn: AnyFunction): Definition {
+  const inner = unwrap(fn);
+  const job = currentJob();
   const sites = getCallSites(8, { sourceMap: false });
   const sdk = sites[0]!.scriptName.replace(/verbs[/\\]once-keys\.js$/, ''); // its directory, or the bundle that has it
-  const caller = sites.find(({ scriptName }) => !scriptName.startsWith(sdk));
-  return { fn: new WeakRef(unwrap(fn)), scriptId: caller?.scriptId };
+  return {
+    fn: new WeakRef(inner),
+    source: hashArguments([Function.prototype.toString.call(inner)]),
+    scriptId: sites.find(({ scriptName }) => !scriptName.startsWith(sdk))?.scriptId,
+    jobId: job?.originId,
+    attempt: job && new WeakRef(job),
+  };
+}
+
+/** Returns whether a function with the same source takes the place of an earlier one, and so captures nothing new. */
+function replaces(later: Definition, earlier: Definition): boolean {
+  // A development server can run a script again without loading it.
+  const isReload = later.scriptId !== earlier.scriptId || process.env.NODE_ENV === 'development';
+  const isSameJob = later.jobId !== undefined && later.jobId === earlier.jobId;
+  const isRerun = isSameJob && later.attempt?.deref() !== earlier.attempt?.deref();
+  return later.fn.deref() === earlier.fn.deref() || isReload || isRerun;
 }
 
 const called = new WeakMap<Session, Map<string, Definition>>();
 
-/**
- * Notes a call, and returns whether another function of the same script was called under its name in its run.
- *
- * A script that was loaded again or bundled twice has a copy of the function, which replaces the earlier one. A development
- * server can also run a script again without loading it.
- */
-export function isSecondFunction(session: Session, runId: string, name: string, definition: Definition): boolean {
+/** Notes a call, and returns whether another closure of the same source was called under its name in its run. */
+export function isSecondClosure(session: Session, runId: string, name: string, definition: Definition): boolean {
   const definitions = called.getOrInsertComputed(session, () => new Map());
-  const place = `${runId} ${name}`;
-  const first = definitions.get(place);
-  const isOther = first !== undefined && first.fn.deref() !== definition.fn.deref();
-  if (isOther && first.scriptId === definition.scriptId && process.env.NODE_ENV !== 'development') return true;
+  const place = `${runId} ${definition.source} ${name}`;
+  const earlier = definitions.get(place);
+  if (earlier !== undefined && !replaces(definition, earlier)) return true;
   definitions.delete(place);
   definitions.set(place, definition);
   if (definitions.size > NAMES_MAX) definitions.delete(definitions.keys().next().value!);

@@ -34,7 +34,7 @@ import type { Begun, CallHooks, Stage } from './calls/hooks.js';
 import { isOwnSignal } from './context.js';
 import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
-import { type ContextData, contextData, define, isSecondFunction } from './once-keys.js';
+import { type ContextData, contextData, define, isSecondClosure } from './once-keys.js';
 import { checkOnce } from './owners.js';
 import { type Run, usedRun } from './runs.js';
 import { checkFunction, keyArguments, splitSignal, wrap } from './wrapper.js';
@@ -48,7 +48,7 @@ const ONE_PARAMETER = /^(async\s+)?[\w$]+\s*=>|^[^(]*\(\s*([\w$]+|\{[^{}]*\}|\[[
 const ARGUMENTS_OBJECT = /(?<![\w$?]\.)\barguments\b/;
 
 export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]> extends Abortable {
-  /** The name of the work. It shares its results with a function of that name in any other process and language. */
+  /** The name of the work. Functions with the same name share results, in any process and language. */
   name: string;
   /** Returns a string of 1 to 255 characters that identifies the call in place of the arguments. */
   key?: ((this: This, ...args: Args) => string) | undefined;
@@ -127,8 +127,8 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     const { id, key: runKey } = await run.info(signal);
     if (runKey != null) return;
     if (opaque !== undefined) throw refusal(name, `its context has ${opaque}, which its key cannot cover`);
-    if (isSecondFunction(run.space.session, id, name, definition!)) {
-      throw refusal(name, 'another function has that name, and a key cannot cover the variables that they capture');
+    if (isSecondClosure(run.space.session, id, name, definition!)) {
+      throw refusal(name, 'its function was created again, and its key cannot cover what each copy captures');
     }
   };
   const wrapper = wrap(home, fn, {

@@ -25,7 +25,7 @@ function responseOf({ json, ...streamed }) {
   return new Response(ReadableStream.from(body), { headers: { 'content-type': type } });
 }
 
-test('streams the text of the first choice in every format, without reasoning, arguments or embeddings', async (s) => {
+test('streams the text of the first choice in every format, without reasoning, arguments or whole responses', async (s) => {
   const summaries = cases('content', 'summaries');
   const post = connect(s, ({ body }) => responseOf(summaries[JSON.parse(body).index]), { rpm: 100_000 });
   const pieces = await runAgent(s, async () => {
@@ -37,7 +37,7 @@ test('streams the text of the first choice in every format, without reasoning, a
   });
   const states = (await s.job.steps()).map(({ state }) => state);
   const answered = summaries.filter(({ api }, index) => states[index] === 'succeeded' && !api.endsWith('embeddings'));
-  const texts = answered.filter(({ summary }) => summary?.text);
+  const texts = answered.filter(({ summary, json }) => summary?.text && !json);
   assert.deepEqual(
     pageOf(pieces),
     texts.map(({ summary }) => summary.text.split('\n\n')[0]),

@@ -59,13 +59,13 @@ it('refuses other objects in a context, unless a key or a run with a key decides
   assert.deepEqual(results, [1, 2, 3, 1]);
 });
 
-it('refuses a second function under one name, unless a key or another run tells them apart', async (t) => {
+it('refuses a second closure under one name, unless a key or another run tells them apart', async (t) => {
   const { rs } = await startClient(t);
   const first = toolFor(rs, 'acme');
   assert.equal(await first('May'), 'May of acme');
   await assert.rejects(toolFor(rs, 'globex')('May'), {
     name: 'ConfigError',
-    message: /another function has that name/,
+    message: /its function was created again/,
   });
   assert.equal(await first('May'), 'May of acme');
   for (const tenant of ['acme', 'globex', 'acme']) {
@@ -80,8 +80,15 @@ it('refuses a second function under one name, unless a key or another run tells 
 
 it('accepts the function of a script that was loaded again', async (t) => {
   const { rs } = await startClient(t);
-  const load = (version) => runInThisContext(`(rs) => rs.once(() => ${version}, { name: 'price' })`, 'tools.js')(rs);
+  const load = (version) => runInThisContext(`(rs) => rs.once(() => 1, { name: 'price' }) // ${version}`, 'tools.js')(rs);
   assert.deepEqual([await load(1)(), await load(2)()], [1, 1]);
+});
+
+test('accepts the function that each attempt of a job creates, but not that of another job', async (s) => {
+  const program = () => toolFor(s.rs, 'acme')('May');
+  assert.equal(await s.runTwice(program), 'May of acme');
+  s.job = await s.define(program).send('another input');
+  assert.match(await s.finish(), /its function was created again/);
 });
 
 test('fails a job at once, although a framework hides the refusal', async (s) => {

@@ -20,6 +20,8 @@ import { Part } from './parts.js';
  * does not leave the call of a timeout beside its repetition.
  */
 export class JobStream {
+  /** Whether it has even the calls that ask for no stream, because the job has begun that way. */
+  showsEveryCall = false;
   /** By their routines and keys. */
   readonly #named = new Map<number, Map<string, Part>>();
   /** Those that records name, by their keys. */
