@@ -302,13 +302,19 @@ def test_a_stream_must_have_the_last_pass_through_each_live_routine():
     steps.append(model_call("answer", "succeeded"))
     parts = [("text", "status", "new"), ("text", "status", "replayed"), ("model", None, "answer")]
     parts += [("reasoning", None, "on answer"), ("tool", "look_up", "answer")]
-    assert expected_parts(notes, steps, Counter()) == Counter(parts)
+    assert expected_parts(notes, steps, Counter(), {"answer"}, "answer") == Counter(parts)
+
+
+@pytest.mark.parametrize(("result", "kinds"), [("answer", ["tool", "model"]), ("published", ["tool"])])
+def test_a_call_without_a_stream_shows_its_text_only_as_the_result(result, kinds):
+    parts = expected_parts([], [model_call("answer", "succeeded")], Counter(), set(), result)
+    assert [kind for kind, _, _ in parts] == kinds
 
 
 @pytest.mark.parametrize(("found", "expected"), [([], []), (["first"], ["first"]), (["first", "last"], ["last"])])
 def test_a_stream_may_have_one_call_that_was_cut_off(found, expected):
     steps = [model_call("first", "failed"), model_call("last", "failed")]
-    parts = expected_parts([], steps, Counter(("model", None, text) for text in found))
+    parts = expected_parts([], steps, Counter(("model", None, text) for text in found), set(), None)
     assert [text for _, _, text in parts] == expected
 
 

@@ -82,7 +82,7 @@ MUTANTS = {
         "_operations/streams/call_parts.py",
         "reversed(list(self._parts.values())):",
         "list(self._parts.values())[:1]:",
-        "agent(step(sequence(model(), raise_()), attempts=8), streams=True)",
+        "agent(step(sequence(stream(), raise_()), attempts=8), streams=True)",
     ),
     # The work of a thread pool lost its customer's run, so `once` gave one customer's result to another.
     "pool-without-owner": Mutant(

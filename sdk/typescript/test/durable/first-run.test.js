@@ -46,9 +46,10 @@ describe('the first run', { concurrency: true }, () => {
         metered(s, replying(reply)),
         offered.map((name) => ({ type: 'function', function: { name } })),
       ];
+      const cached = () => 1;
       const actions = {
         step: (name) => step(() => {}, { name })(),
-        once: (name) => s.rs.once(() => 1, { name })(),
+        once: (name) => s.rs.once(cached, { name })(),
         model: (name) => s.ask(name),
       };
       const program = async () => {

@@ -25,19 +25,21 @@ function responseOf({ json, ...streamed }) {
   return new Response(ReadableStream.from(body), { headers: { 'content-type': type } });
 }
 
-test('streams the text of the first choice in every format, without reasoning, arguments or whole responses', async (s) => {
+test('streams the text of the first choice in every format, without reasoning, arguments or embeddings', async (s) => {
   const summaries = cases('content', 'summaries');
   const post = connect(s, ({ body }) => responseOf(summaries[JSON.parse(body).index]), { rpm: 100_000 });
+  const whole = summaries.find(({ api, json, summary }) => api === 'gemini' && json && summary?.text);
   const pieces = await runAgent(s, async () => {
     for (const [index, { api, json }] of summaries.entries()) {
       const url = `http://provider.test${PATHS[api](!json)}`;
       await (await post({ ...REQUEST, index, stream: !json }, { url })).arrayBuffer();
     }
     await s.act('end');
+    return whole.summary.text.split('\n\n')[0];
   });
   const states = (await s.job.steps()).map(({ state }) => state);
   const answered = summaries.filter(({ api }, index) => states[index] === 'succeeded' && !api.endsWith('embeddings'));
-  const texts = answered.filter(({ summary, json }) => summary?.text && !json);
+  const texts = [...answered.filter(({ summary, json }) => summary?.text && !json), whole];
   assert.deepEqual(
     pageOf(pieces),
     texts.map(({ summary }) => summary.text.split('\n\n')[0]),

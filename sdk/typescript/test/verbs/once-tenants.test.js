@@ -87,7 +87,7 @@ it('accepts the function of a script that was loaded again', async (t) => {
 test('accepts the function that each attempt of a job creates, but not that of another job', async (s) => {
   const program = () => toolFor(s.rs, 'acme')('May');
   assert.equal(await s.runTwice(program), 'May of acme');
-  s.job = await s.define(program).send('another input');
+  s.job = await s.define(program, { attempts: 1 }).send('another input');
   assert.match(await s.finish(), /its function was created again/);
 });
 

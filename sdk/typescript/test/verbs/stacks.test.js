@@ -180,6 +180,6 @@ describe('a stack of wrappers', { concurrency: true }, () => {
     await assert.rejects(stack(rs, ['once', 'budget', 'slots'], inner)(), SyntaxError);
     await holds();
     assert.deepEqual(await balance(), { spent: 0, reserved: 0 });
-    assert.equal(await stack(rs, ['once'], () => 'found')(), 'found');
+    assert.equal(await stack(rs, ['once'], () => 'again')(), 'again');
   });
 });
