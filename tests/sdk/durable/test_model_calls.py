@@ -5,7 +5,6 @@ import json
 import os
 import threading
 import traceback
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, nullcontext, suppress
 from decimal import Decimal
 
@@ -443,8 +442,16 @@ def test_only_an_older_job_makes_a_paid_call_that_its_budget_misses(client, name
 
 def test_warns_of_a_call_in_a_thread_without_the_handlers_context(client, name, caplog):
     transport = httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))
-    with Meter(name, runstate=client).client(transport=transport) as http, ThreadPoolExecutor() as pool:
-        ask = client.queue(name, lambda _: pool.submit(http.post, URL, json=REQUEST).result().json(), durable=True)
+    with Meter(name, runstate=client).client(transport=transport) as http:
+
+        def ask_in_thread(_):
+            replies = []
+            thread = threading.Thread(target=lambda: replies.append(http.post(URL, json=REQUEST).json()))
+            thread.start()
+            thread.join()
+            return replies[0]
+
+        ask = client.queue(name, ask_in_thread, durable=True)
         with serving(client):
             assert ask(1) == REPLY
     assert f"a call of meter {name!r} is not recorded" in caplog.text
