@@ -45,7 +45,6 @@ MISSING = {
         "agent|queue(limit,budget)"
     ),
     "Options of a recorded send. For a producer's: tests/sdk/durable/test_steps.py": "Queue.send(delay) Job.send(key)",
-    "A send that names its job: tests/sdk/verbs/queues/test_job_keys.py": "Queue.send(key)",
     "A recorded result that must stay within a run: tests/sdk/durable/test_job_handles.py": "Queue.job(within)",
     "The replay that checks a history: tests/sdk/durable/test_checks.py": "check_replay serve(check_replay)",
     "Each replay repeats these outside a step. Only an operator does them: tests/generator/operators.py": (

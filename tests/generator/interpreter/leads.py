@@ -54,7 +54,8 @@ class Lead(NodeRun):
         return self.interpreter.queues[queue_of(agent)]
 
     async def send(self, agent):
-        return await self.mode.verb(self.queue(agent), "send", self.task(agent))
+        key = agent["id"] if agent["is_shared"] else None
+        return await self.mode.verb(self.queue(agent), "send", self.task(agent), key=key)
 
     async def result(self, job, **options):
         return await self.mode.verb(job, "result", **options)
@@ -64,6 +65,8 @@ class Lead(NodeRun):
     async def call(self):
         [agent] = self.children
         try:
+            if agent["is_shared"]:
+                return mix(self.tag, await self.result(await self.send(agent)))
             return mix(self.tag, await self.mode.verb(self.queue(agent), "call", self.task(agent)))
         except runstate.TaskFailedError:
             if not agent["is_doomed"]:

@@ -26,7 +26,7 @@ RECEIVING = {"ask", "receive", "receive-any", "timer", "consultation"}
 BLOCKING = {"timeout", "race", "tool"}
 DELEGATING = {
     "call": 4,  # catches the failure only if the sub-agent is doomed
-    "shared": 2,  # a call with the same input as the other such calls of the tree, so one job serves them all
+    "shared": 2,  # a send with the same key as the other such calls of the tree, so one job serves them all
     "sub-agents": 12,  # a gather
     "timeout": 7,
     "race": 9,

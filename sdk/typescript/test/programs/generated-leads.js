@@ -68,7 +68,7 @@ export class Lead extends NodeRun {
   }
 
   send(agent) {
-    return this.queue(agent).send(this.task(agent));
+    return this.queue(agent).send(this.task(agent), { key: agent.is_shared ? agent.id : undefined });
   }
 
   // ------------------------------------------------------------------ failures
@@ -76,6 +76,7 @@ export class Lead extends NodeRun {
   async call() {
     const [agent] = this.children;
     try {
+      if (agent.is_shared) return mix(this.tag, await (await this.send(agent)).result());
       return mix(this.tag, await this.queue(agent)(this.task(agent)));
     } catch (error) {
       if (!(error instanceof TaskFailedError && agent.is_doomed)) throw error;
