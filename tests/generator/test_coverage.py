@@ -74,7 +74,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
     """,
     "These only read, and no history records them.": """
         events question questions run_id spent sse status Job.events Job.questions Job.status Job.steps Job.stream
-        Queue.failed Queue.questions Queue.waiting
+        Job.cost Queue.failed Queue.questions Queue.waiting
     """,
     "These are data that the SDK returns, or conversions of it.": """
         Config JobStatus Piece ReplayProblem ReplayReport RunContext.run RunEvent RunInfo RunState RunStatus
@@ -83,7 +83,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         Question.until WaitingJob.event WaitingJob.job WaitingJob.label WaitingJob.since WaitingJob.topics
         WaitingJob.until Failure.budget Failure.input Failure.job_id Failure.reason Failure.state Failure.tags
         JobStep.at JobStep.content JobStep.cost JobStep.input_tokens JobStep.kind JobStep.number JobStep.output_tokens
-        JobStep.answered_by JobStep.parent JobStep.seconds JobStep.state
+        JobStep.answered_by JobStep.parent JobStep.seconds JobStep.state JobStep.waited_seconds
     """,
     "These belong to a producer or an operator, not to a handler.": "purge run setup Queue.schedule Queue.unschedule",
     "A hook takes the options of `agent`, which the generator uses.": "Queue.on_failure(**options)",

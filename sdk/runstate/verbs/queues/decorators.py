@@ -171,9 +171,9 @@ class QueueVerbs(Verbs):
                 does not respond. If only this worker is cut off, another one can run the job meanwhile. At most 10
                 minutes. Defaults to the client's `outage_grace`, but to 0 with `per_partition`. A job with `slots` has
                 none.
-            stream: Whether a durable job passes the text of its model calls, its `part` blocks and its open questions
-                to the readers of `Job.stream`. Only workers need to declare it. Pass
-                `StreamContent` to add reasoning and tools, or to leave out the text of models.
+            stream: Whether a durable job passes the text that its model calls stream, a response that becomes its
+                result, its `part` blocks and its open questions to the readers of `Job.stream`. Only workers need to
+                declare it. Pass `StreamContent` to add reasoning and tools, or to leave out the text of models.
             thread_pools: Whether a durable job records the steps and model calls of the work that it submits to a
                 `ThreadPoolExecutor`. By default, it does. With `False`, that work stays in the job's run, but every
                 replay repeats it.

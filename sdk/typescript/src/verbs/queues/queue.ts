@@ -129,9 +129,9 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    */
   repeatableTools?: readonly string[] | undefined;
   /**
-   * Whether a durable job passes the text of its model calls, its `part` blocks and its open questions to the readers of
-   * `Job.stream`. Only workers need this option. Pass an object to add reasoning and tools,
-   * or to leave out the text of models.
+   * Whether a durable job passes the text that its model calls stream, a response that becomes its result, its `part`
+   * blocks and its open questions to the readers of `Job.stream`. Only workers need this option. Pass an object to add
+   * reasoning and tools, or to leave out the text of models.
    */
   stream?: boolean | StreamContent | undefined;
 }
