@@ -197,6 +197,8 @@ def _variants(service, made, key):
         "claims.revoke": [{"key": "hot"}],
         "once.forget": [{"key": f"{key}:done"}],
         "holds.acquire": [run | {"requirements": CENT}],
+        "holds.label": [{"label": "resp_1"}],
+        "holds.find": [{"label": "resp_1"}],
         "holds.take": [{"hold_id": made["hold waiter"]["holdId"]}],
         "calls.begin": [run | {"steps": [{"once": {"key": key}}, {"hold": {"requirements": CENT}}]}],
         "calls.end": [{"steps": [{"settleHold": hold}]}],
