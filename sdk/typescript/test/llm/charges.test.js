@@ -274,6 +274,13 @@ describe('a background response', () => {
     assert.equal(settled().length, 1);
   });
 
+  it('has the same label and note as in Python', async (t) => {
+    const { create, server } = await startBackground(t);
+    const [[label, note]] = cases('llm_paid', 'labels');
+    await create();
+    assert.deepEqual(JSON.parse((await server.http('POST', '/holds/find', { label })).hold.note), note);
+  });
+
   it('is charged by another client, at the prices of the request, which also corrects its tokens', async (t) => {
     const options = { budget: 5, prices: { alias: prices.research }, outputTpm: 10_000 };
     const { exchange, server, rs, balance, settled } = await startBackground(t, options);
