@@ -1,7 +1,8 @@
 """Recognize the requests that are known to cost money, among those that the meter does not understand.
 
 A meter with a budget refuses these, and only warns of other unknown requests. Batches are not among them, because a
-program reserves their cost itself. `sdk/fixtures/llm_paid.json` specifies this module for both SDKs.
+program reserves their cost itself. Neither is Ollama's API, which is usually local.
+`sdk/fixtures/llm_paid.json` specifies this module for both SDKs.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ _PAID = re.compile(
     r"/(images/(generations|edits|variations)|audio/(speech|transcriptions|translations)"
     r"|videos(/(generations|edits|extensions|[^/]+/remix))?|ocr|rerank|fine_tuning/jobs"
     r"|threads(/[^/]+)?/runs|submit_tool_outputs|realtime/calls|live/sessions|(agents|v1)/sessions/[^/]+/events"
-    r"|ai/[a-z]+-model|(api|v[12])/(chat|generate|embed)|model/.+/invoke(-with-[a-z-]+)?|async-invoke)/?$"
+    r"|ai/[a-z]+-model|v[12]/(chat|generate|embed)|model/.+/invoke(-with-[a-z-]+)?|async-invoke)/?$"
     r"|:(predict|predictLongRunning|rawPredict|streamRawPredict)$|mistral.*/conversations(/|$)"
 )
 _PAID_HOST = re.compile(r"ai-gateway\.vercel\.sh|api\.cohere\.(com|ai)")

@@ -2,7 +2,8 @@
  * Recognizes the requests that are known to cost money, among those that the meter does not understand.
  *
  * A meter with a budget refuses these, and only warns of other unknown requests. Batches are not among them, because a
- * program reserves their cost itself. `sdk/fixtures/llm_paid.json` specifies this module for both SDKs.
+ * program reserves their cost itself. Neither is Ollama's API, which is usually local.
+ * `sdk/fixtures/llm_paid.json` specifies this module for both SDKs.
  */
 
 import { paidEndpoint } from './requests.js';
@@ -11,7 +12,7 @@ const PAID = [
   /\/(images\/(generations|edits|variations)|audio\/(speech|transcriptions|translations))\/?$/,
   /\/(videos(\/(generations|edits|extensions|[^/]+\/remix))?|ocr|rerank|fine_tuning\/jobs)\/?$/,
   /\/(threads(\/[^/]+)?\/runs|submit_tool_outputs|realtime\/calls|live\/sessions|(agents|v1)\/sessions\/[^/]+\/events)\/?$/,
-  /\/(ai\/[a-z]+-model|(api|v[12])\/(chat|generate|embed)|model\/.+\/invoke(-with-[a-z-]+)?|async-invoke)\/?$/,
+  /\/(ai\/[a-z]+-model|v[12]\/(chat|generate|embed)|model\/.+\/invoke(-with-[a-z-]+)?|async-invoke)\/?$/,
   /:(predict|predictLongRunning|rawPredict|streamRawPredict)$|mistral.*\/conversations(\/|$)/,
 ];
 const PAID_HOST = /^(ai-gateway\.vercel\.sh|api\.cohere\.(com|ai))$/;
