@@ -67,6 +67,11 @@ class Origin:
         return self.format < 6
 
     @property
+    def streams_every_call(self) -> bool:
+        """Whether its stream also has the model calls that ask for no stream."""
+        return self.format < 6
+
+    @property
     def lacks_results(self) -> bool:
         """Whether a wait for a job may have returned without a record. All waits for a job then share one count."""
         return self.format < 5

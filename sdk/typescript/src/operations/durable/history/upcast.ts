@@ -50,6 +50,11 @@ export class Origin {
     return this.format < 6;
   }
 
+  /** Whether its stream also has the model calls that ask for no stream. */
+  get streamsEveryCall(): boolean {
+    return this.format < 6;
+  }
+
   /** Whether a wait for a job may have returned without a record. All waits for a job then share one count. */
   get lacksResults(): boolean {
     return this.format < 5;
