@@ -13,7 +13,6 @@ from enum import Enum, IntEnum, auto
 from typing import Any, Protocol
 from weakref import WeakSet
 
-from runstate._operations.durable.history.upcast import Origin
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import frame_leases
 from runstate._runtime.timestamps import from_rfc3339
@@ -92,6 +91,23 @@ class Resource(Protocol):
     def ended(self) -> bool: ...
 
 
+class KeyRules(Protocol):
+    """The `Origin` of a history."""
+
+    @property
+    def keys_sends_by_input(self) -> bool: ...
+
+    @property
+    def keys_once_by_arguments(self) -> bool: ...
+
+
+class _CurrentKeyRules:
+    """Those of a job without a history."""
+
+    keys_sends_by_input = False
+    keys_once_by_arguments = False
+
+
 class JobContext:
     """One attempt at a job or message. While its handler runs, only these methods advance the delivery.
 
@@ -124,7 +140,7 @@ class JobContext:
         self.fails_at_cap = False
         self.streams = False
         self.remedy = ""
-        self.origin = Origin()
+        self.origin: KeyRules = _CurrentKeyRules()
         self._slots = slots
         self._refused: set[Lease] = set()
         self._reopened: set[tuple[str, str]] = set()
