@@ -107,7 +107,7 @@ export type { MeteredCall, MeteredCallOptions, UsageReport } from './llm/calls.j
 export type { TokenEstimate } from './llm/estimates.js';
 export type { MeterBudget, MeterLimits } from './llm/limits.js';
 export { type InstrumentOptions, Meter, type MeterOptions } from './llm/meter.js';
-export type { ModelPrices } from './llm/prices.js';
+export type { ModelPrices, PricesEntry } from './llm/prices.js';
 export { refusalOf } from './codes.js';
 
 export * from './handles/barriers.js';
