@@ -174,6 +174,8 @@ fuzz: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulator random --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulator enumerate --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulator booking --jobs $(JOBS)
+	@$(BIN)/python -m tests.simulator billing --seeds 200 --seed-from $(SEED_FROM) --jobs $(JOBS)
+	@$(BIN)/python -m tests.simulator customers --seeds 200 --seed-from $(SEED_FROM) --jobs $(JOBS)
 	@$(BIN)/python -m tests.generator --seeds 2 --seed-from $(SEED_FROM) --jobs $(JOBS)
 
 # CHAOS comes last, so it overrides these defaults.
