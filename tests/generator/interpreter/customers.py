@@ -59,7 +59,9 @@ class SharedReader:
             await asyncio.wait([task])
             if task.cancelled():
                 reply.cancel()
-            elif not reply.done():
+            elif reply.done():  # its job has given up
+                task.exception()
+            else:
                 _pass_on(task.result, reply)
 
     def _read_in_thread(self):

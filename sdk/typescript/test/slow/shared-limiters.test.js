@@ -67,7 +67,7 @@ for (const [name, createLimiter] of Object.entries(LIMITERS)) {
     const answer = (customer) => {
       const reply = limit(() => allQueued.promise.then(() => model(customer)));
       if (queued.add(customer).size === CUSTOMERS.length) allQueued.resolve();
-      return reply.then(ask);
+      return reply.then(async (text) => (await ask(text)) && text);
     };
     const queue = s.define(answer, { isAgent: true, stream: true });
     const jobs = await Promise.all(CUSTOMERS.map((customer) => sendFor(s, queue, customer)));
@@ -75,7 +75,7 @@ for (const [name, createLimiter] of Object.entries(LIMITERS)) {
     for (const [at, customer] of CUSTOMERS.entries()) {
       const [question] = await eventually(() => jobs[at].questions().then((open) => open.length > 0 && open));
       await question.answer(true);
-      assert.equal(await jobs[at].result({ timeout: HANG_SECONDS }), true);
+      assert.equal(await jobs[at].result({ timeout: HANG_SECONDS }), question.data);
       let streamed = '';
       for await (const piece of jobs[at].stream()) streamed += piece.kind === 'model' ? piece.text : '';
       const text = `The balance of ${customer}.`;

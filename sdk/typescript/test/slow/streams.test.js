@@ -64,7 +64,8 @@ for (const generate of [generateText, streamText]) {
     await (await s.rs.question(question.part)).answer(true);
     const pieces = await reader.ended;
 
-    assert.deepEqual(pageOf(pieces), ['Let me look.', 'The moon pulls 🌊', 'Tides follow the moon.']);
+    const beforeResults = generate === streamText ? ['Let me look.'] : [];
+    assert.deepEqual(pageOf(pieces), [...beforeResults, 'The moon pulls 🌊', 'Tides follow the moon.']);
     assert.deepEqual(pageOf(pieces.filter(({ queue }) => queue === 'researchers')), ['The moon pulls 🌊']);
     assert.equal(await s.job.result(), 'Tides follow the moon.');
     assert.equal(s.paid[0], generate === streamText ? 4 : 3);

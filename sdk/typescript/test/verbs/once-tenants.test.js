@@ -80,7 +80,8 @@ it('refuses a second closure under one name, unless a key or another run tells t
 
 it('accepts the function of a script that was loaded again', async (t) => {
   const { rs } = await startClient(t);
-  const load = (version) => runInThisContext(`(rs) => rs.once(() => 1, { name: 'price' }) // ${version}`, 'tools.js')(rs);
+  const load = (version) =>
+    runInThisContext(`(rs) => rs.once(() => 1, { name: 'price' }) // ${version}`, 'tools.js')(rs);
   assert.deepEqual([await load(1)(), await load(2)()], [1, 1]);
 });
 
