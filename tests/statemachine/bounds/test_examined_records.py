@@ -54,6 +54,7 @@ BOUNDS = {
     "primitives.pools.state": "CHANGES_MAX EXPIRED_SCAN_MAX",
     "primitives.queues.counts": "RUNS_MAX",
     "primitives.queues.operations.dead_letters": "EXAMINED_MAX",
+    "primitives.queues.operations.keyed_tasks": "RUNS_MAX",
     "primitives.queues.selection.dispatch": "BUCKETS_MAX KEY_BUCKETS_MAX SKIPPED_MAX",
     "primitives.queues.selection.unparking": "STEP_RECORDS",
     "primitives.quotas.state": "SERVE_BATCH_MAX",
