@@ -64,6 +64,7 @@ class Key:
     ended_ms: int = 0
     redirects_ms: int = 0
     at_most_ms: int = 0
+    work_id: str | None = None
 
     @property
     def ended(self) -> bool:
@@ -253,6 +254,7 @@ class OnceModel(RuleBasedStateMachine):
         key.generation += 1
         assert key.generation > self.generations.get((run_id, name), 0), "a generation was issued twice"
         self.generations[run_id, name] = key.generation
+        key.work_id = key.work_id or f"{self.driver.wall_ms}-{key.generation}"
         key.state, key.seconds, key.last = "HELD", seconds, ()
         key.acquired_ms, key.until_ms = self.now(), self.now() + seconds * 1000
         key.token, key.used_ms = result["token"], self.driver.wall_ms
@@ -264,6 +266,7 @@ class OnceModel(RuleBasedStateMachine):
             "token": key.token,
             "generation": key.generation,
             "leaseExpiresAt": self.until_text(key.until_ms),
+            "workId": key.work_id,
         }
 
     def held(self, run_id: str, name: str, token: str) -> Key | None:
@@ -305,6 +308,7 @@ class OnceModel(RuleBasedStateMachine):
         key = self.held(run_id, name, token)
         if key is not None:
             self.finish(key, "DONE")
+            key.work_id = None
             key.lapses, key.result, key.last = 0, content, ("complete", token, content)
             assert result.body == {"state": "DONE"}
         elif self.remembered(run_id, name, ("complete", token, content)) is not None:

@@ -1,7 +1,7 @@
 """Choose the key of a job that `send` names, or that is sent to an agent without a key.
 
-Each send of the second kind is a new job, so the key of the input gets a suffix. Code that runs again must find its job,
-so the suffix depends on the sender:
+Each send of the second kind is a new job, so the key of the input gets a suffix. Code that runs again must find its
+job, so the suffix depends on the sender:
 
 - In a durable job, it derives from the step of the send.
 - In a plain job or a `once` function, it derives from that sender and from the number of its equal sends so far.

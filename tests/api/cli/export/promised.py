@@ -63,7 +63,15 @@ class Promised:
             },
             "queues": {one.name: self.queue(one) for one in self.records(QUEUES)},
             "runs": {
-                self.runs[one.id]: (one.name, one.named, one.deadline_ms, one.child_limit, one.key, one.tags, one.shares_cap)
+                self.runs[one.id]: (
+                    one.name,
+                    one.named,
+                    one.deadline_ms,
+                    one.child_limit,
+                    one.key,
+                    one.tags,
+                    one.shares_cap,
+                )
                 for one in self.records(RUNS)
                 if one.id in self.runs
             },

@@ -92,7 +92,8 @@ class Service:
         elif found is not None and found.queue != sent.queue:
             assert got.code == "CONFLICT"
         elif found is not None:
-            assert answer == {"taskId": found.id, "state": found.state, "created": False}
+            same = {} if own is None else {"sameSubmission": True}
+            assert answer == {"taskId": found.id, "state": found.state, "created": False, **same}
             model.reuse(found, sent.ttl_ms)
         else:
             assert (answer["created"], answer["state"]) == (True, "PENDING")
