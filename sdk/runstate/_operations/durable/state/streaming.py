@@ -26,7 +26,7 @@ async def resume(execution: Execution) -> None:
     store = execution.store
     if store.stream is None:
         return
-    store.stream.shows_every_call = store.origin.keys_once_by_arguments
+    store.stream.shows_every_call = store.origin.streams_every_call
     pieces = await _read_own(execution)  # a job that a shutdown has returned looks like a new one
     with store.lock:
         recorded = {each.body["streamPart"]: each.failed for each in store.history.records_with("streamPart")}

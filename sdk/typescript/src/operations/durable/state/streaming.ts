@@ -18,7 +18,7 @@ export function attachStream({ job, store }: Execution, choice: Choice): void {
 export async function resumeStream(execution: Execution): Promise<void> {
   const { stream, history } = execution.store;
   if (stream === undefined) return;
-  stream.showsEveryCall = execution.store.origin.keysOnceByArguments;
+  stream.showsEveryCall = execution.store.origin.streamsEveryCall;
   const pieces = await readOwn(execution); // a job that a shutdown has returned looks like a new one
   const recorded = new Map(history.recordsWith('streamPart').map(({ body, failed }) => [body.streamPart, failed]));
   const routines = new Set([HANDLER, ...history.recordsWith('key').map(({ number }) => number)]);
