@@ -22,11 +22,13 @@ pytestmark = pytest.mark.slow
 NODE_WORKER = f"""
 import {{ agent, Meter, part, receive, serve }} from '{(PACKAGE / "dist" / "index.js").as_uri()}';
 
-const reply = {{ choices: [{{ message: {{ content: 'Hello from node' }}, finish_reason: 'stop' }}] }};
-const meter = new Meter('llm', {{ rpm: 1000, fetch: async () => Response.json(reply) }});
-const body = JSON.stringify({{ model: 'gpt-4o', messages: [{{ role: 'user', content: 'Hello' }}] }});
+const reply = {{ choices: [{{ delta: {{ content: 'Hello from node' }}, finish_reason: 'stop' }}] }};
+const events = `data: ${{JSON.stringify(reply)}}\\n\\ndata: [DONE]\\n\\n`;
+const headers = {{ 'content-type': 'text/event-stream' }};
+const meter = new Meter('llm', {{ rpm: 1000, fetch: async () => new Response(events, {{ headers }}) }});
+const body = JSON.stringify({{ model: 'gpt-4o', stream: true, messages: [{{ role: 'user', content: 'Hello' }}] }});
 const chat = async () => {{
-  await meter.fetch('http://provider.test/v1/chat/completions', {{ method: 'POST', body }});
+  await (await meter.fetch('http://provider.test/v1/chat/completions', {{ method: 'POST', body }})).text();
   part('v1.status 🌊', (write) => write('Searching 🌊'));
   part('worker', (write) => write('node'));
   part('only node', (write) => write('Note of node'));
@@ -38,13 +40,15 @@ await serve();
 
 
 def define_chat(rs):
-    reply = {"choices": [{"message": {"content": "Hello from python"}, "finish_reason": "stop"}]}
-    provider = httpx2.MockTransport(lambda _: httpx2.Response(200, content=json.dumps(reply)))
+    reply = {"choices": [{"delta": {"content": "Hello from python"}, "finish_reason": "stop"}]}
+    events = f"data: {json.dumps(reply)}\n\ndata: [DONE]\n\n"
+    headers = {"content-type": "text/event-stream"}
+    provider = httpx2.MockTransport(lambda _: httpx2.Response(200, text=events, headers=headers))
     client = runstate.llm.Meter("llm", rpm=1000, runstate=rs).client(transport=provider)
 
     @rs.agent("chat", stream=True)
     def chat(_: str) -> None:
-        body = {"model": "gpt-4o", "messages": [{"role": "user", "content": "Hello"}]}
+        body = {"model": "gpt-4o", "stream": True, "messages": [{"role": "user", "content": "Hello"}]}
         client.post("http://provider.test/v1/chat/completions", json=body)
         for name, text in [("v1.status 🌊", "Searching 🌊"), ("worker", "python"), ("only python", "Note of python")]:
             with runstate.part(name) as write:
