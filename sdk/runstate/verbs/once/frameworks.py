@@ -54,9 +54,9 @@ def _values(mapping: Mapping[str, object]) -> object:
 
 def _graph_state(state: object) -> object:
     """Leave out what LangGraph's agents write at every turn."""
-    if not isinstance(state, dict) and (state := record_fields(state)) is None:
-        return None
-    return {name: each for name, each in state.items() if name not in ("messages", "remaining_steps", "is_last_step")}
+    if (fields := state if isinstance(state, dict) else record_fields(state)) is None:
+        return None  # a list of messages
+    return {name: each for name, each in fields.items() if name not in ("messages", "remaining_steps", "is_last_step")}
 
 
 def _graph_settings(config: Mapping[str, Any] | None) -> object:
@@ -65,7 +65,7 @@ def _graph_settings(config: Mapping[str, Any] | None) -> object:
 
 
 def _session_state(state: Any) -> object:
-    return state.to_dict() if hasattr(state, "to_dict") else dict(state)
+    return state.to_dict() if hasattr(state, "to_dict") else state
 
 
 # Each class, with the parts that hold the application's own data. A tool can write to the first.
