@@ -28,7 +28,7 @@ async def read_stored(space: Space, meter: str, declared: Hashable) -> StoredLim
     """
 
     async def read() -> StoredLimits:
-        reply = await space.request("GET", f"/limits/by-name/{quote_segment(meter)}")
+        reply = await space.request("GET", f"/limits?name={quote_segment(meter)}")
         return StoredLimits(reply.body, clock.monotonic())
 
     key = "stored limits", meter, declared

@@ -24,7 +24,7 @@ export async function readStored(
   signal: AbortSignal | undefined,
 ): Promise<StoredLimits> {
   const read = async (): Promise<StoredLimits> =>
-    new StoredLimits(await space.call('GET /limits/by-name/{name}', { params: { name } }));
+    new StoredLimits(await space.call('GET /limits', { query: { name } }));
   const key = ['stored limits', name, declared];
   const stored = await space.cached(key, read, signal);
   if (now() - stored.readAt < timings.storedLimitsMs) return stored;

@@ -2757,7 +2757,10 @@ export interface components {
                 body: components["schemas"]["KeysRotateRequest"];
                 response: components["schemas"]["RotatedKey"];
             };
-            "GET /limits/by-name/{name}": {
+            "GET /limits": {
+                query: {
+                    name: string;
+                };
                 response: components["schemas"]["LimitNames"];
             };
             "GET /mailboxes": {

@@ -391,7 +391,7 @@ describe('a meter without a budget', () => {
     await rs.setup({ budgets: { llm: 50 } });
     skipped += BigInt(timings.storedLimitsMs);
     await (await post()).json();
-    const lists = operations(proxy).filter((route) => route === 'GET /limits/by-name/llm');
+    const lists = operations(proxy).filter((route) => route === 'GET /limits');
     assert.deepEqual([lists.length, (await balance()).spent, warnings(server)], [2, COST, []]);
   });
 

@@ -33,7 +33,7 @@ describe('wrapped functions', { concurrency: true }, () => {
     });
   }
 
-  it('take over from a killed process, which is charged nothing', async (t) => {
+  it('take over from a killed process, which is charged its reservation', async (t) => {
     const { server, balance, proxied } = await startClient(t);
     const source = `
         import { budget, once } from 'runstate-cluster-sdk';
@@ -49,7 +49,7 @@ describe('wrapped functions', { concurrency: true }, () => {
     assert.equal(await waiting, 1);
     await server.advance(3700);
     await eventually(async () => (await balance()).reserved === 0);
-    assert.equal((await balance()).spent, 0);
+    assert.equal((await balance()).spent, 0.4);
   });
 
   it('stop waiting for a slot when the lease of an outer once is lost', async (t) => {

@@ -24,7 +24,7 @@ class LimitNames(Response, frozen=True):
     budgets: list[str]
 
 
-@query("limits.list-names", "GET /limits/by-name/{name}")
+@query("limits.list-names", "GET /limits")
 def list_names(view: View, request: ListLimitNames) -> LimitNames:
     """List the quotas, pools and budgets that have this name, or that start with it and a colon."""
 
