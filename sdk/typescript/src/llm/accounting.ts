@@ -136,9 +136,11 @@ export class Accountant {
     const run = currentRun(this.#run);
     const { label } = this;
     const { refund, estimateStopped } = this.#policy;
+    const needsPrice = this.#limits.declaresBudget && this.#limits.hasBudget(demand.model);
+    const known = needsPrice ? await this.#prices.quote(demand) : undefined; // a missing one fails before any request
     await this.#limits.refresh(run.space, signal);
     const limits = this.#limits.of(demand.model);
-    const quote = limits.budgets.length > 0 ? await this.#prices.quote(demand) : undefined;
+    const quote = limits.budgets.length > 0 ? (known ?? (await this.#prices.quote(demand))) : undefined;
     const estimator = this.#estimators.getOrInsertComputed(demand.model, () => new Estimator());
     const expected = tokens ?? estimator.expected(demand, refund);
     const price = (from: Estimator, reserve = this.#policy.reserve): Price => {
