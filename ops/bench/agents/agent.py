@@ -111,6 +111,7 @@ class Agent:
                     "budgetId": shared.budget,
                     "amount": "0.02",
                     "settleBy": settle_by,
+                    "onExpiry": "CHARGE",
                     "messageId": self._message_id,
                 }
             },

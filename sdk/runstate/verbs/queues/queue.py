@@ -174,8 +174,9 @@ class Queue(Generic[I, R]):
         """Send a job, and return its handle without waiting for the result.
 
         A queue has one job for equal inputs in a run. Each send to an agent is a new job, unless the agent has `key=`
-        or `ttl=`. A job, a step or a `once` function that runs again finds the job that it has sent. For an existing
-        job, `priority` and `delay` are ignored.
+        or `ttl=`, or the run has a key and an unfinished or failed job for that input. A job, a step or a `once`
+        function that runs again finds the job that it has sent. For an existing job, `priority` and `delay` are
+        ignored.
 
         If the queue has reached its backlog limit, the call retries for up to the client's `timeout`.
 

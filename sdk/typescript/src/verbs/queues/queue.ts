@@ -194,7 +194,8 @@ export interface Queue<I = unknown, R = unknown> {
    * Sends a job without waiting for its result. If the queue is full, this retries for up to the client's `timeout`.
    *
    * A queue has one job for equal inputs in a run. Each send to an agent is a new job, unless the agent has `key` or
-   * `ttl`. A job, a step or a `once` function that runs again finds the job that it has sent.
+   * `ttl`, or the run has a key and an unfinished or failed job for that input. A job, a step or a `once` function
+   * that runs again finds the job that it has sent.
    *
    * @param input Any JSON. Over 64 KiB, it needs a payload store.
    * @throws ConflictError The job with this `key` has another input. Or `key` is omitted in an active run that has a key,
