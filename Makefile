@@ -121,7 +121,6 @@ test: install-dev
 		$(PYTEST) -n $(JOBS) --tier fast --since $$since --budget $(TEST_BUDGET_SECONDS) $(TESTS)
 
 # Fill the bytecode cache once. On a fresh clone, every worker would otherwise compile all tests and their imports.
-$(VENV)/.collected-commit: $(VENV)/.installed-test-commit
 $(VENV)/.collected-slow: $(VENV)/.installed-test-slow
 $(addprefix $(VENV)/.collected-,fast commit slow): $(VENV)/.collected-%: $(VENV)/.installed-dev
 	@$(BIN)/python -m pytest --collect-only --tier $* >/dev/null || true  # the test run reports any error

@@ -32,27 +32,17 @@ SLOW_FOLDERS = {
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
 SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
-COSTLY_SDK_TESTS = [
-    "durable/test_released.py",  # the fast tier has the last release
-    "durable/test_waiting_parents.py",
-    "mcp/test_stdio.py",
-    "runtime/test_gevent.py",
-    "test_pythons.py",
-    "test_types.py",
-    "verbs/stacks/test_equivalence.py",
-]
 # The commit tier has the slow tests whose IDs begin with one of these patterns. It imports only the files that match
-# the part before `::`, so that it needs no more than the `test-commit` extra.
+# the part before `::`, so that it needs no more than the `dev` extra.
 COMMIT_TIER = [
-    r"tests/api/(?!cli/test_demo.py|cli/test_meter.py)",
-    r"tests/chaos/test_leader_kill.py",
+    r"tests/api/cli/(client|common|control|core|observe)/",
+    r"tests/api/cli/export/test_round_trip.py",
+    r"tests/api/cli/test_(main|meter_checks|rollback_window).py",
     rf"tests/integration/storage/test_baseline_data.py::.*\[{baseline_id(LAST_LEVEL)} at level {LAST_LEVEL}",
-    rf"tests/sdk/(?!{'|'.join(COSTLY_SDK_TESTS)})",
-    r"tests/simulator/test_past_faults.py",
     rf"tests/statemachine/test_released_logs.py::.*\[{LAST_LEVEL}-(gates|scripts|random)",
     r"tests/statemachine/test_two_builds.py::test_constants",
     r"tests/test_released_names.py",
-    r"tests/typescript/test_suite.py",
+    r"tests/typescript/test_suite.py::test_slow_group\[(queues|verbs)\]",
 ]
 # These files take much longer than the others. They run first, because a core would be idle if they ran last.
 LONG_FILES = {
