@@ -39,7 +39,7 @@ sign_up("bob", "bob@example.com")
 """
 # Four jobs overlap in each attempt. Each sets a tag and reports a message of its own, and then fails.
 SENTRY = """
-import asyncio, functools, json, threading, runstate, sentry_sdk
+import asyncio, concurrent.futures, functools, json, threading, runstate, sentry_sdk
 
 events = []
 
@@ -81,6 +81,9 @@ for job in jobs:
     list(job.events())
 stop.set()
 worker.join()
+with sentry_sdk.isolation_scope(), concurrent.futures.ThreadPoolExecutor() as pool:  # outside any job
+    sentry_sdk.set_tag("own", "pool")
+    pool.submit(sentry_sdk.capture_message, "pool")
 print(json.dumps([expected, events], default=str))
 """
 CONNECTIONS = """
@@ -203,7 +206,7 @@ def test_sentry_gets_each_final_failure_with_the_tags_of_its_own_job(monkeypatch
     assert (len(failures), dict(failures)) == (4, expected)
     assert '"vars"' not in json.dumps(events)
     messages = [event for event in events if "exception" not in event]
-    assert len(messages) == 8
+    assert len(messages) == 9
     assert [event["tags"] for event in messages] == [{"own": event["message"]} for event in messages]
 
 

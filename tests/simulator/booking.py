@@ -51,7 +51,7 @@ class BookingOperator:
 
     def send(self, client):
         self._request = client.child("request", key="trip")
-        self._job = {"id": self._request.agent("trips").send("acme").id}
+        self._job = {"id": self._request.agent("trips").send("acme", key="trip").id}
 
     def look(self, _):
         self._tasks = self._call("GET", "/tasks").body["tasks"]

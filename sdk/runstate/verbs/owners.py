@@ -25,7 +25,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from functools import cache, partial, wraps
 from itertools import islice
-from types import FrameType
+from types import FrameType, MethodType
 from typing import Any
 
 from runstate._operations.billing.budgets import is_split
@@ -152,11 +152,12 @@ def _hook_pools() -> None:
         if isinstance(pool, pickling_pool):
             return submit(pool, function, *args, **kwargs)
         work = partial(function, *args, **kwargs)
+        # A thread that `submit` starts belongs to the pool, so it must see neither an owner nor a starter.
         if _has_owner() or IN_FAKE_JOB.get():
-            work = partial(copy_context().run, _run_for_owner, work)
-        else:
-            work = partial(_run_without_owner, work, _STARTER.get(), has_context=not _is_stray())
-        return Context().run(submit, pool, work)  # a thread that this starts belongs to the pool
+            return Context().run(submit, pool, partial(copy_context().run, _run_for_owner, work))
+        work = partial(_run_without_owner, work, _STARTER.get(), has_context=not _is_stray())
+        with setting(_STARTER, None):  # other libraries' patches of `submit` need the rest of the context
+            return submit(pool, work)
 
     ThreadPoolExecutor.submit = submit_for_owner  # type: ignore[method-assign,assignment]
 
@@ -192,7 +193,8 @@ def _hook_threads() -> None:
     @wraps(start)
     def start_without_owner(thread: threading.Thread) -> None:
         if (starter := _starter()) is not None:
-            vars(thread)["run"] = partial(_run_thread, thread, thread.run, starter)
+            # It stays a method, because Sentry's patch of `start` calls its function with the thread.
+            vars(thread)["run"] = MethodType(partial(_run_thread, thread.run, starter), thread)
         if not (getattr(sys.flags, "thread_inherit_context", False) and _has_owner()):
             return start(thread)
         # A long-lived thread would keep the owner that happened to start it.
@@ -210,7 +212,7 @@ def _starter() -> _Owner | None:
     return None if predates_refusal else _Owner()
 
 
-def _run_thread(thread: threading.Thread, run: Callable[[], None], starter: _Owner) -> None:
+def _run_thread(run: Callable[[], None], starter: _Owner, thread: threading.Thread) -> None:
     vars(thread).pop("run", None)  # a reference cycle
     _STARTER.set(starter)  # any other context that runs in this thread lacks it
     run()
