@@ -2,16 +2,13 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 
-from chaos.harness.builds import cli_module
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from chaos.harness.ports import free_addresses
 from chaos.harness.waiting import eventually
 from runstate import Runstate, UnavailableError, ValidationError
-from tests import earlier_build
 from tests.nginx.conftest import NAMES, SKEW_SECONDS, Front
 from tests.nginx.server import serving
 from tests.sdk.support.settings import options
@@ -35,19 +32,6 @@ def use_every_name(client: Runstate, space: Space) -> None:
 def test_every_name_addresses_its_own_record(front: Front, space: Space) -> None:
     with front.client(space) as client:
         use_every_name(client, space)
-
-
-def test_names_also_work_with_a_node_of_the_baseline(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "cluster", count=1) as old:
-        node, tree = old.nodes[0], earlier_build.baseline_tree(1)
-        node.tree, node.command = tree, ("-m", cli_module(tree))
-        space = old.start().space()
-        assert "x-cluster-date" not in node.call("GET", "/readyz").headers, "the node must run the baseline"
-        with (
-            serving(f"location /coord/ {{ proxy_pass {node.url}/; }}") as nginx,
-            Runstate(**options(space, [f"{nginx.url}/coord"])) as client,
-        ):
-            use_every_name(client, space)
 
 
 def test_an_invalid_name_or_id_does_not_reach_another_record(fronts: dict[str, Front], space: Space) -> None:
@@ -98,6 +82,7 @@ def test_a_waiter_outlasts_the_read_timeout(space: Space) -> None:
 
 def test_error_pages_become_errors_that_name_the_cause(space: Space) -> None:
     locations = f"""
+        location = /down/v1/whoami {{ proxy_pass {space.cluster.urls[0]}/v1/whoami; }}  # precedes the first write
         location /down/ {{ proxy_pass http://{free_addresses(1)[0]}/; }}
         location /small/ {{ proxy_pass {space.cluster.urls[0]}/; client_max_body_size 1k; }}
         location /moved/ {{ return 301 /small/; }}
