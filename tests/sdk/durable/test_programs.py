@@ -268,20 +268,22 @@ def test_replies_that_are_written_together_return_as_far_apart_as_in_a_replay(sc
 
 
 @pytest.mark.parametrize(
-    ("wrap", "result"), [(step, ["a", "b"]), (lambda one: one, ["b", "a"])], ids=["steps", "limit"]
+    ("wrap", "owners", "result"),
+    [(step, [1, 2], [1, 2]), (lambda one: one, ["a", "b"], ["a", "b"]), (lambda one: one, [1, 2], [2, 1])],
+    ids=["steps", "strings", "limit"],
 )
-def test_an_unrecorded_delay_swaps_equal_calls_unless_each_agent_is_a_step(scene, wrap, result):
+def test_an_unrecorded_delay_swaps_equal_calls_unless_a_step_or_a_string_tells_them_apart(scene, wrap, owners, result):
     async def one(who):
         @step
         async def balance():
             return who
 
-        await asyncio.sleep(0.3 * ((who == "a") == scene.again))
+        await asyncio.sleep(0.3 * ((who == owners[0]) == scene.again))
         text = await balance()
         await scene.crash()
         return text
 
-    assert scene.restart(lambda: asyncio.gather(*map(wrap(one), "ab")), after=2) == result
+    assert scene.restart(lambda: asyncio.gather(*map(wrap(one), owners)), after=2) == result
 
 
 def test_a_hedged_request_keeps_its_winner(scene):
