@@ -139,7 +139,7 @@ test-pauses: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 test-frameworks: $(FRAMEWORKS_DIR)/.installed $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 	FRAMEWORKS=$(FRAMEWORKS_DIR) $(BIN)/python -m pytest -n 2 --verbose \
 		tests/frameworks/test_adoption.py tests/frameworks/test_customers.py tests/frameworks/test_limiters.py \
-		tests/frameworks/test_chat_libraries.py tests/frameworks/test_next_chat.py \
+		tests/frameworks/test_chat_libraries.py tests/frameworks/test_next_chat.py tests/frameworks/test_shared_work.py \
 		tests/typescript/test_provider_examples.py $(TESTS)
 
 check: $(VENV)/.installed-dev
