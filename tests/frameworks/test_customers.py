@@ -98,7 +98,8 @@ def serve(start_worker, provider, memory, tmp_path):
         if title in NODE_PACKAGES:
             program = replaced(recipe, {"budget: '5'": f"budgets: {json.dumps(BUDGETS)}"}) + NODE_WORKER
         else:
-            program = replaced(recipe, {'budget="5"': f"budgets={BUDGETS}"}) + PYTHON_WORKER
+            budget = 'budget="20"' if title == "Claude Agent SDK" else 'budget="5"'
+            program = replaced(recipe, {budget: f"budgets={BUDGETS}"}) + PYTHON_WORKER
         worker = start_worker("worker", write_worker(title, program, tmp_path))
         return serve_customers(worker, provider, memory.client(), stages)
 
