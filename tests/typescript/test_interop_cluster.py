@@ -100,10 +100,11 @@ def test_both_languages_share_results_limits_and_queues_while_the_leader_and_wor
         assert results["research", FIRST_ID, text]["by"] == other
         assert (results[f"{other}-jobs", FIRST_ID, text]["by"], attempts[f"{other}-jobs", FIRST_ID, text]) == (other, 2)
 
-    # A victim's attempt took a unit, and was not charged.
+    # A victim's attempt took a unit, and was charged its reservation.
     jobs = sum(what != "research" for what, _, _ in results)
     assert listed(space, "allowances")[0]["consumed"] == 3 * asked + jobs + len(victims)
-    assert Decimal(listed(space, "budgets")[0]["spent"]) == asked * Decimal("0.0004") + jobs * Decimal("0.0007")
+    spent = asked * Decimal("0.0004") + jobs * Decimal("0.0007") + len(victims) * Decimal("0.002")
+    assert Decimal(listed(space, "budgets")[0]["spent"]) == spent
 
 
 def assert_keeps_its_claim(space: Space, holder: Peer, lease_seconds: int, unblock: Path) -> None:
