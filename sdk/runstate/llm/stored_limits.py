@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from runstate._runtime import clock
 from runstate._session.session import Space
-from runstate._transport.encoding import quote_segment
 
 REFRESH_SECONDS = 10.0  # another process can create a limit at any time
 
@@ -28,7 +27,7 @@ async def read_stored(space: Space, meter: str, declared: Hashable) -> StoredLim
     """
 
     async def read() -> StoredLimits:
-        reply = await space.request("GET", f"/limits?name={quote_segment(meter)}")
+        reply = await space.request("GET", "/limits", query={"name": meter})
         return StoredLimits(reply.body, clock.monotonic())
 
     key = "stored limits", meter, declared

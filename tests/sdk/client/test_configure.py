@@ -57,7 +57,7 @@ def test_verb_result_is_stored_in_its_original_space(
 ) -> None:
     ran: list[str] = []
 
-    @client.once
+    @client.once(name="work")
     @client.budget("moving calls", reserve=2, cost=lambda result: 1, limit=10)
     def work(who: str) -> Any:
         ran.append(who)

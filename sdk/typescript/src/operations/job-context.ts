@@ -12,7 +12,6 @@ import { isSameSpace, type Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { LeasedMessage, Nack } from './consuming/deliveries.js';
-import { Origin } from './durable/history/upcast.js';
 
 /** Why an attempt was aborted. `REPLACED` is a lost lease, and `BY_WORKER` a timeout or an interrupt. */
 type EndReason = 'CANCELLED' | 'NOT_NEEDED' | 'RUN_ENDED' | 'DEADLINE_PASSED' | 'REPLACED' | 'BY_WORKER';
@@ -79,7 +78,7 @@ export class JobContext {
   /** What the job's error should add if the handler's own error fails the attempt. */
   remedy: string | undefined;
   /** The rules under which the job began. They also apply to its unrecorded calls, such as those in `once`. */
-  origin = new Origin();
+  origin = { keysSendsByInput: false, keysOnceByArguments: false };
   readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;
