@@ -5,13 +5,14 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from runstate._operations.durable.history.rules import HANDLER
+from runstate._operations.durable.state.refusing import failing_job
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime import money
 from runstate._runtime.checking import refuse_in_check
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
 from runstate.llm.nesting import sending_for
-from runstate.llm.refusals import before_sending, failing_job, was_not_sent
+from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Outcome, Usage
 from runstate.units import Amount, Duration, check_count, parse_duration
 

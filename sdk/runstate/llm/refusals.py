@@ -12,9 +12,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
-from runstate._operations.consuming.verdicts import mark_final
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate.errors import ConfigError, NonRetryableError, RunstateError
+from runstate.errors import RunstateError
 
 _PROVIDER_ERRORS = {"anthropic": "AnthropicError", "openai": "OpenAIError"}
 _MARK = "_not_sent"
@@ -37,13 +35,6 @@ def refusal_of(error: BaseException) -> RunstateError | None:
         links = each.__cause__, each.__context__
         chain += [link for link in links if link is not None and not any(link is seen for seen in chain)]
     return None
-
-
-def failing_job(message: str) -> Exception:
-    """Return the error of a call that no retry would send. A durable job fails even if its framework hides that."""
-    if (routine := ROUTINE.get()) is not None:
-        routine.execution.end.stop(NonRetryableError(message))
-    return mark_final(ConfigError(message))
 
 
 def was_not_sent(error: BaseException) -> bool:

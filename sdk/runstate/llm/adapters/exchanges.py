@@ -51,7 +51,9 @@ class Exchange:
         self._original = request
         self._metering = metering
         self.on_event: Callable[[Json], None] | None = None
-        self._http, self._api, self._streams = http, api, body.get("stream", "false") not in ("false", False, None)
+        self._http = http
+        self._api = api
+        self._streams = body.get("stream", "false") not in ("false", False, None)
         signed = requests.is_signed(request.headers, request.url.query.decode("latin-1"))
         if signed:
             self.ticket.timeout_ms = min(self.ticket.timeout_ms, SIGNED_TIMEOUT_MS)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 from urllib.parse import unquote, urlsplit
 
+from runstate._operations.durable.state.refusing import failing_job
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import ConfigError
@@ -18,7 +19,6 @@ from runstate.llm.guesses import remedy_for
 from runstate.llm.nesting import is_in_block
 from runstate.llm.paid import is_paid_post
 from runstate.llm.pauses import credential_of
-from runstate.llm.refusals import failing_job
 from runstate.llm.usage import Api, Demand
 from runstate.units import check_count
 

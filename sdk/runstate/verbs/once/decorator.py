@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, Protocol, overload
 
 from runstate._operations.billing.refusals import quotes_refused_key, refusals_under
-from runstate._operations.consuming.verdicts import classify, mark_final
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.durable.state.refusing import failing_job
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings import tools
 from runstate._operations.job_context import JOB
@@ -30,7 +31,6 @@ from runstate._values import payloads
 from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
     ConfigError,
-    NonRetryableError,
     OnceFailedError,
     RecordedFailure,
     ResultTooLargeError,
@@ -193,9 +193,7 @@ class _OnceHooks(StackableHooks):
             "customer could get another's result. Pass key= with everything that the result depends on, or name the "
             "context's parameter in ignore=. Or give each customer a run with a key."
         )
-        if self._routine is not None:  # a framework would pass the error of a tool only to the model
-            self._routine.execution.end.stop(NonRetryableError(message))
-        raise mark_final(ConfigError(message))
+        raise failing_job(message, self._routine)
 
     @property
     def _target(self) -> dict[str, Any]:

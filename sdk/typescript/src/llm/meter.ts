@@ -22,7 +22,7 @@ import { hookLangChain } from './langchain.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { sendingFor } from './nesting.js';
 import { Prices, type PricesEntry } from './prices.js';
-import { failingJob, unsent } from './refusals.js';
+import { finalRefusal, unsent } from './refusals.js';
 
 const OPTIONS = [
   'budgets',
@@ -260,7 +260,7 @@ export class Meter {
     refuseInCheck('uses meter.call');
     const routine = routines.getStore();
     if (routine?.number === HANDLER && !routine.execution.store.origin.hasBareMeterCalls) {
-      throw failingJob(
+      throw finalRefusal(
         `${this.#accountant.label}: a durable job does not record meter.call, so each replay would pay again. Move it ` +
           'into a step that returns the response.',
       );

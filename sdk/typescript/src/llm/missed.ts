@@ -3,7 +3,7 @@
 import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import type { Accountant } from './accounting.js';
-import { failingJob } from './refusals.js';
+import { finalRefusal } from './refusals.js';
 
 export interface MissedSettings {
   /** The option of `Meter`. */
@@ -39,5 +39,5 @@ export function reportMissed(
   const outcome = isRefused ? refused : 'are neither limited nor charged';
   const message = `the model calls to ${server} ${outcome}, because ${cause}. ${remedy}.`;
   accountant.warnOnce(message); // a client may hide the error
-  if (isRefused) throw failingJob(`${accountant.label}: ${message}`);
+  if (isRefused) throw finalRefusal(`${accountant.label}: ${message}`);
 }

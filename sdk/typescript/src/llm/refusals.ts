@@ -8,8 +8,7 @@
 
 import { refusalOf, refusals } from '../codes.js';
 import * as errors from '../errors.js';
-import { markFinal } from '../operations/consuming/verdicts.js';
-import { routines } from '../operations/durable/state/routines.js';
+import { failingJob } from '../operations/durable/state/refusing.js';
 import type { Api } from './usage.js';
 
 /**
@@ -27,11 +26,10 @@ export class NotConnected extends Error {
   }
 }
 
-/** Returns the error of a call that no retry would send. A durable job fails even if its framework hides that. */
-export function failingJob(message: string): errors.ConfigError {
-  const refusal = markFinal(new errors.ConfigError(message));
+/** Returns the error of a call that no retry would send. See `failingJob`. */
+export function finalRefusal(message: string): errors.ConfigError {
+  const refusal = failingJob(message);
   refusals.set(refusal, refusal);
-  routines.getStore()?.execution.end.stop(new errors.NonRetryableError(message));
   return refusal;
 }
 

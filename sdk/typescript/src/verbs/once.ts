@@ -8,7 +8,7 @@
 import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
 import { mayHaveApplied } from '../codes.js';
 import type { Duration } from '../durations.js';
-import { ConfigError, LeaseLostError, NonRetryableError, OnceFailedError, ValidationError } from '../errors.js';
+import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
@@ -16,7 +16,7 @@ import { quotesRefusedKey } from '../operations/billing/refusals.js';
 import { type AnyFunction, type CallTracker, unwrap } from '../operations/call-tracking.js';
 import { classify } from '../operations/consuming/verdicts.js';
 import { waiting } from '../operations/deadlocks/waits.js';
-import { listedErrors } from '../operations/durable/history/exceptions.js';
+import { failingJob } from '../operations/durable/state/refusing.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { declareTool } from '../operations/durable/warnings/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
@@ -175,14 +175,10 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
 
 /** Returns the error of a call whose key may lack its customer. It fails the caller's job at once. */
 function refusal(name: string, cause: string): ConfigError {
-  const message =
+  return failingJob(
     `once '${name}' was refused, because ${cause}. One customer could get another's result. Pass key with everything ` +
-    'that the result depends on, or give each customer a run with a key.';
-  // A framework would pass the error of a tool only to the model.
-  routines.getStore()?.execution.end.stop(new NonRetryableError(message));
-  const error = new ConfigError(message);
-  listedErrors.add(error);
-  return error;
+      'that the result depends on, or give each customer a run with a key.',
+  );
 }
 
 async function forget(run: Run, key: string, signal: AbortSignal, abortable: boolean): Promise<boolean> {

@@ -1,0 +1,15 @@
+/** Refuses a call that no further attempt could make. */
+
+import { ConfigError, NonRetryableError } from '../../../errors.js';
+import { markFinal } from '../../consuming/verdicts.js';
+import { routines } from './routines.js';
+
+/**
+ * Returns an error that fails the caller's job without a retry.
+ *
+ * A durable job fails even if its framework hides the error, or passes it only to the model.
+ */
+export function failingJob(message: string): ConfigError {
+  routines.getStore()?.execution.end.stop(new NonRetryableError(message));
+  return markFinal(new ConfigError(message));
+}
