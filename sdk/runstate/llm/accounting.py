@@ -128,7 +128,14 @@ class Ticket:
         self._given_tokens = tokens
         self._tokens = tokens or self._estimator.expected(demand, refund=account.refund)
         self._prices = account.prices if any(limit.option == "budget" for limit in self._limits) else None
-        self._reserve = self._price(self._estimator, strict=account.strict)
+        try:
+            self._reserve = self._price(self._estimator, strict=account.strict)
+        except ConfigError:
+            if account.limits.declares_budget:
+                raise
+            # The stored budget may have been deleted. Otherwise `_declare` finds it, and raises this again.
+            self._prices = None
+            self._reserve = Price(0)
         self._taken: dict[str, int] = {}
         self._settled: Fields | None = None
 

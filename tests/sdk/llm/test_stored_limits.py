@@ -2,7 +2,7 @@
 
 import pytest
 
-from runstate import BudgetExceededError, ConflictError, TimeoutError
+from runstate import BudgetExceededError, ConfigError, ConflictError, TimeoutError
 from runstate.llm import Meter, stored_limits
 
 PRICES = {"small": {"input": 0, "output": 1000}, "large": {"input": 0, "output": 1000}}
@@ -68,6 +68,16 @@ def test_meter_follows_a_budget_that_is_created_and_deleted_later(cluster, monke
     assert cluster.money() == (1, 0)
     cluster.rs.budgets.delete("llm")
     spend_a_dollar(early)
+
+
+def test_model_without_a_price_is_refused_only_while_the_stored_budget_exists(cluster, monkeypatch):
+    monkeypatch.setattr(stored_limits, "REFRESH_SECONDS", 0)
+    cluster.rs.setup(budgets={"llm": 5})
+    free = meter(cluster)
+    with pytest.raises(ConfigError, match="price"):
+        spend_a_dollar(free, "unlisted")
+    cluster.rs.budgets.delete("llm")
+    spend_a_dollar(free, "unlisted")
 
 
 @pytest.mark.parametrize(
