@@ -58,7 +58,7 @@ class Origin:
 
     @property
     def has_bare_meter_calls(self) -> bool:
-        """Whether it may have used `meter.call` outside a step, which every replay repeats."""
+        """Whether it may make paid calls outside a step that are not recorded, and that every replay repeats."""
         return self.format < 6
 
     @property
@@ -69,6 +69,26 @@ class Origin:
     @property
     def streams_every_call(self) -> bool:
         """Whether its stream also has the model calls that ask for no stream."""
+        return self.format < 6
+
+    @property
+    def may_repeat_tools(self) -> bool:
+        """Whether it may wait after a tool that is no step, which every replay runs again."""
+        return self.format < 6
+
+    @property
+    def may_lose_changes(self) -> bool:
+        """Whether its steps may change their arguments in a way that no replay restores."""
+        return self.format < 6
+
+    @property
+    def lacks_facts(self) -> bool:
+        """Whether it has no notes of its events, `once` results, timers and child runs."""
+        return self.format < 6
+
+    @property
+    def omits_recipients(self) -> bool:
+        """Whether its messages to other jobs are identified without their recipients."""
         return self.format < 6
 
     @property

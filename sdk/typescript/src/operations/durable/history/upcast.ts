@@ -40,7 +40,7 @@ export class Origin {
     return this.format < 6;
   }
 
-  /** Whether it may have used `meter.call` outside a step, which every replay repeats. */
+  /** Whether it may make paid calls outside a step that are not recorded, and that every replay repeats. */
   get hasBareMeterCalls(): boolean {
     return this.format < 6;
   }
@@ -52,6 +52,26 @@ export class Origin {
 
   /** Whether its stream also has the model calls that ask for no stream. */
   get streamsEveryCall(): boolean {
+    return this.format < 6;
+  }
+
+  /** Whether it may wait after a tool that is no step, which every replay runs again. */
+  get mayRepeatTools(): boolean {
+    return this.format < 6;
+  }
+
+  /** Whether its steps may change their arguments in a way that no replay restores. */
+  get mayLoseChanges(): boolean {
+    return this.format < 6;
+  }
+
+  /** Whether it has no notes of its events, `once` results, timers and child runs. */
+  get lacksFacts(): boolean {
+    return this.format < 6;
+  }
+
+  /** Whether its messages to other jobs are identified without their recipients. */
+  get omitsRecipients(): boolean {
     return this.format < 6;
   }
 
