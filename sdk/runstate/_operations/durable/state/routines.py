@@ -18,6 +18,7 @@ from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.hook_hold import HOLD_SECONDS_MAX
 from runstate._operations.deadlocks.waits import Wait
 from runstate._operations.durable.history.embeddings import Embeddings
+from runstate._operations.durable.history.facts import Facts
 from runstate._operations.durable.history.rules import HANDLER, Record, Replay
 from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.state.attempt_end import AttemptEnd, Pause
@@ -287,6 +288,7 @@ class Routine:
         self.abandoned = Flag() if abandoned is None else abandoned
         with store.lock:
             self.give_ups = GiveUps(store, number)
+            self.facts = Facts(store, number)
             self.replay = Replay(store.history, number)
             enclosing = None if parent is None else parent.results
             self.results: RecordedResults = RecordedResults(

@@ -12,6 +12,7 @@ import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
 import { DateWatch } from '../warnings/dates.js';
 import { digest, type Made, type Unmatched } from '../warnings/divergence.js';
 import { Embeddings } from '../history/embeddings.js';
+import { Facts } from '../history/facts.js';
 import { RecordedResults } from './recorded-results.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { Restart } from './restarts.js';
@@ -235,6 +236,7 @@ export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
   readonly embeddings: Embeddings;
+  readonly facts: Facts;
   readonly results: RecordedResults;
   /** Those of budgets, for its own unrecorded calls. */
   readonly refusals = new Refusals();
@@ -269,6 +271,7 @@ export class Routine {
     this.results = new RecordedResults(execution.store, number, this.replay, parent?.results, () => this.hasBranches);
     this.tools = new ToolWatch(execution.settings.repeatableTools);
     this.embeddings = new Embeddings(execution.store, number);
+    this.facts = new Facts(execution.store, number);
     execution.replays.set(number, this.replay);
   }
 
@@ -379,6 +382,7 @@ export class Routine {
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
       this.results.write();
+      this.facts.write();
       return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {
       const hasMissedAnswer = isRunstateError(error) && 'missedAnswer' in error.details;
