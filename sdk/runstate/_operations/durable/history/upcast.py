@@ -92,6 +92,11 @@ class Origin:
         return self.format < 6
 
     @property
+    def shares_named_gathers(self) -> bool:
+        """Whether a named `gather` may have joined the group of another job."""
+        return self.format < 6
+
+    @property
     def lacks_results(self) -> bool:
         """Whether a wait for a job may have returned without a record. All waits for a job then share one count."""
         return self.format < 5

@@ -75,6 +75,11 @@ export class Origin {
     return this.format < 6;
   }
 
+  /** Whether a named `gather` may have joined the group of another job. */
+  get sharesNamedGathers(): boolean {
+    return this.format < 6;
+  }
+
   /** Whether a wait for a job may have returned without a record. All waits for a job then share one count. */
   get lacksResults(): boolean {
     return this.format < 5;
