@@ -5,17 +5,19 @@ import * as sdk from 'runstate-cluster-sdk';
 import { classify } from '../dist/operations/consuming/verdicts.js';
 import { parseEnd } from '../dist/operations/job-context.js';
 
-const { errors, verdicts, ends } = JSON.parse(
+const { errors, verdicts, blamed, ends } = JSON.parse(
   readFileSync(new URL('../../fixtures/failures.json', import.meta.url), 'utf8'),
 );
 
 class Listed extends Error {}
 
-function build(name) {
-  const { class: kind, members, cause, details, message = name } = errors[name];
+const build = (name) => Object.assign(construct(name), { fixtureName: name });
+
+function construct(name) {
+  const { class: kind, members, cause, details, seconds = 3600, message = name } = errors[name];
   if (members) return new AggregateError(members.map(build));
-  if (kind === 'RetryLater') return new sdk.RetryLater(1);
   const fields = { details, ...(cause && { cause: build(cause) }) };
+  if (kind === 'RetryLater') return Object.assign(new sdk.RetryLater(seconds), fields);
   if (kind === 'OnceFailedError') return new sdk.OnceFailedError(name, 3, fields);
   return new { ...sdk, Error, Listed }[kind](message, fields);
 }
@@ -27,6 +29,17 @@ test('each error costs a job and a once key what the fixtures say', () => {
     const { job, once, cause } = classify(build(name), { ...circumstances, listed: (each) => each instanceof Listed });
     assert.deepEqual(JSON.parse(JSON.stringify([job, once, cause])), expected, `${name} ${flags}`);
   }
+});
+
+test('the error that decides is reported', () => {
+  const listed = (each) => each instanceof Listed;
+  const found = blamed.map(([name]) => [name, classify(build(name), { listed }).blamed.fixtureName]);
+  assert.deepEqual(found, blamed);
+});
+
+test('a final error stays final if a disposal fails after it', () => {
+  const error = new SuppressedError(build('ordinary'), build('non-retryable'));
+  assert.equal(classify(error).job, 'fail');
 });
 
 test('the text of a lost lease says why the attempt has ended', () => {

@@ -24,11 +24,12 @@ def build(name):
     special = {
         "Error": lambda: RuntimeError(described.get("message", "failed")),
         "Listed": ListedError,
-        "RetryLater": lambda: runstate.RetryLater("3d"),
+        "RetryLater": lambda: runstate.RetryLater(described.get("seconds", "3d")),
         "OnceFailedError": lambda: runstate.OnceFailedError("failed", 3),
     }.get(described["class"])
     error = special() if special else getattr(runstate, described["class"])("failed", details=described.get("details"))
     error.__cause__ = build(described["cause"]) if "cause" in described else None
+    error.fixture_name = name
     return error
 
 
@@ -38,9 +39,14 @@ def test_verdict(name, circumstances, job, once, cause):
     if "unstarted" in circumstances:
         with suppress(Exception), call_tracking.PREPARING:
             raise error
-    options = {each: each in circumstances for each in ("unstorable", "shared", "retried")}
+    options = {each: each in circumstances for each in ("unstorable", "shared", "retried", "durable")}
     verdict = classify(error, non_retryable=(ListedError,), **options)
     assert (verdict.job, verdict.once, verdict.cause) == (job, once, cause)
+
+
+@pytest.mark.parametrize(("name", "blamed"), cases("failures", "blamed"))
+def test_error_that_decides_is_reported(name, blamed):
+    assert classify(build(name), non_retryable=(ListedError,)).blamed.fixture_name == blamed
 
 
 @pytest.mark.parametrize(("kind", "text", "reason"), cases("failures", "ends"))

@@ -23,7 +23,7 @@ class RetryLater(Exception):
     start, so make the job durable or put finished work under `once`. A `once` function that raises it uses no attempt
     either.
 
-    It must leave the handler, or a step of a durable job, unwrapped. In an exception group, it is an ordinary failure.
+    It also counts as the cause of another error, and in an exception group that has no other failure.
 
     Args:
         delay: How long to wait, in seconds or as a string such as `"3d"`. At most 365 days.

@@ -19,7 +19,7 @@ from typing import Any
 from runstate import _native
 from runstate._operations.background_retry import send_with_retries
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.verdicts import classify
+from runstate._operations.consuming.verdicts import Verdict, classify
 from runstate._operations.job_context import State
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import user_frames
@@ -117,13 +117,15 @@ class LeasedMessage:
         waits: Sequence[Fields] | None = None,
         written: Signal | None = None,
         remedy: str = "",
+        verdict: Verdict | None = None,
         **retry: Any,
     ) -> None:
         """Return the message after its work ended with `error`. Failures are retried in the background or logged.
 
         `retry` holds further fields of the nack, such as its delay. RetryLater postpones the message instead, until
         one of `waits` ends at the latest. If the lease is lost, the nack waits until `written` is set, so that it does
-        not overtake the job's last records. A `remedy` follows the error's text. Only the first call has an effect.
+        not overtake the job's last records. A `remedy` follows the error's text. Pass a `verdict` that depends on the
+        queue's settings. Only the first call has an effect.
         """
         state = self.advance(State.ENDED)
         if state is State.RECEIVED:
@@ -135,12 +137,13 @@ class LeasedMessage:
         failed = isinstance(error, Exception)
         if not failed:  # a handler thread may still be running, and must see the loss
             self.lease.lose(LeaseLostError("its worker stopped, and returned it to its queue"))
-        if isinstance(error, RetryLater):
-            returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000), waits=waits)
+        verdict = verdict or classify(error)
+        if isinstance(verdict.blamed, RetryLater):
+            returning = self._return("postpone", delayMs=math.ceil(verdict.blamed.seconds * 1000), waits=waits)
         elif state is State.PREEMPTED:
             returning = self._return("take-back")
         else:
-            failure = _describe_failure(error, remedy) if failed else {}
+            failure = _describe_failure(error, verdict, remedy) if failed else {}
             returning = self._return("nack", **{"retry": True, **failure, **retry})
         if lost:
             private_loop().spawn(_after(written, returning))  # another worker may already have it
@@ -210,9 +213,8 @@ async def _after(written: Signal | None, returning: Coroutine[Any, Any, None]) -
         await returning
 
 
-def _describe_failure(error: BaseException, remedy: str) -> Fields:
+def _describe_failure(error: BaseException, verdict: Verdict, remedy: str) -> Fields:
     """Return the fields of a nack that say why the work failed."""
-    verdict = classify(error)
     text = format_error(verdict.blamed)
     return {
         "error": format_error(f"{text}\n{remedy}") if remedy else text,

@@ -3,6 +3,9 @@
 A job is *returned* if a budget, limit or pool kept its handler from starting, or if the space is full. It then uses no
 attempt, and its consumer pauses or, after a misconfiguration, ends.
 
+An error keeps its meaning as the explicit cause of another, and as a member of a group. Frameworks wrap the errors of
+tools, and task groups those of branches.
+
 Errors that belong to the job itself use attempts, so that it cannot block its queue. That includes a shortage in its
 own key of a split budget, because a pause would let one run or customer hold back all others. For the same reason, such
 a shortage leaves no trace on a `once` key, which other customers may share.
@@ -37,7 +40,7 @@ class Verdict:
     Attributes:
         job: What happens to the job. Only "retry" and "fail" use an attempt.
         once: What happens to the `once` key. "release" uses no attempt and stores no error.
-        blamed: The error to report: a refusal inside a wrapper or a group, or else the error itself.
+        blamed: The error to report. It has decided the verdict, and may be inside a wrapper or a group.
         cause: The budget's refusal as the cluster stores it, or None.
     """
 
@@ -59,6 +62,7 @@ def classify(
     unstorable: bool = False,
     shared: bool = False,
     retried: bool = False,
+    durable: bool = False,
 ) -> Verdict:
     """Return the verdict on an error.
 
@@ -68,11 +72,19 @@ def classify(
         unstorable: Whether the work has finished, and no retry could store its result.
         shared: Whether the `once` key is in another run than the request that calls it.
         retried: Whether the job has had an earlier attempt.
+        durable: Whether the error has left the handler of a durable job.
     """
-    if isinstance(error, RetryLater):
-        return Verdict("postpone", "release", error)
     if not isinstance(error, Exception):
         return Verdict("retry", "release", error)
+    causes = causes_of(error, implicit=False)
+    delays = [each for each in causes if isinstance(each, RetryLater)]
+    postponed = {id(each) for delay in delays for each in causes_of(delay, implicit=False)}
+    failures = [each for each in causes if id(each) not in postponed]
+    final = _find_final(failures, non_retryable)
+    # A failure takes precedence over a delay in another branch, or it would stay unreported.
+    roots = [each for each in failures if not _links(each, implicit=False)]
+    if delays and not roots and final is None:
+        return Verdict("postpone", "release", min(delays, key=lambda delay: delay.seconds))
     inner = _unwrap(error, implicit=False)
     if full := next((each for each in inner if each.details.get("spaceFull")), None):
         return Verdict("return", "release", full)
@@ -82,24 +94,36 @@ def classify(
     is_own = cause is not None and ("key" in cause or cause["exhausted"])
     if never_started(error) and not is_own and _is_refusal(error):
         return Verdict("return", "release", error, cause)
-    listed = (error, error.__cause__ if isinstance(error, errors.OnceFailedError) else None)
     is_final = (
         unstorable
-        or any(_FINAL in vars(each) for each in (error, *inner))
-        or any(isinstance(each, (errors.NonRetryableError, *non_retryable)) for each in listed)
-        # A cycle of results recurs, unlike one that involves the timed waits for slots or claims.
-        or (isinstance(error, errors.DeadlockError) and not isinstance(error, errors.TimeoutError))
+        or final is not None
+        # Each further attempt would meet the same failure, for minutes at every level of a tree.
+        or (durable and follows_failed_job(error))
         # Retries at a cap would keep the job's callers, and their worker slots, from serving other customers.
         or (refusal is not None and cause is not None and cause["exhausted"])
         # One retry can help, because it asks again for the reply that may have filled the context.
         or (retried and _is_oversized_request(error))
     )
     once: Literal["retry", "fail", "release"] = "retry"
-    if never_started(error) or is_own or (shared and isinstance(error, errors.StoppedError)):
+    if never_started(error) or is_own or (shared and any(isinstance(each, errors.StoppedError) for each in failures)):
         once = "release"
-    elif unstorable or isinstance(error, errors.NonRetryableError):
+    elif unstorable or any(isinstance(each, errors.NonRetryableError) for each in failures):
         once = "fail"
-    return Verdict("fail" if is_final else "retry", once, refusal or error, cause)
+    member = next((each for each in failures if not isinstance(each, BaseExceptionGroup)), error)
+    # These already quote their cause, and say what it has cost.
+    is_summary = unstorable or isinstance(member, errors.OnceFailedError)
+    blamed = refusal or (member if final is None or is_summary or isinstance(final, ExceptionGroup) else final)
+    return Verdict("fail" if is_final else "retry", once, blamed, cause)
+
+
+def _find_final(failures: list[BaseException], non_retryable: tuple[type[Exception], ...]) -> BaseException | None:
+    """Return the outermost error that no retry can cure."""
+    for each in failures:
+        # A cycle of results recurs, unlike one that involves the timed waits for slots or claims.
+        is_cycle = isinstance(each, errors.DeadlockError) and not isinstance(each, errors.TimeoutError)
+        if is_cycle or _FINAL in vars(each) or isinstance(each, (errors.NonRetryableError, *non_retryable)):
+            return each
+    return None
 
 
 def mark_final(error: Exception) -> Exception:
@@ -143,13 +167,17 @@ def causes_of(error: BaseException, *, implicit: bool) -> list[BaseException]:
     """Return an error, its causes and the members of its groups, outermost first."""
     found, seen = [error], {id(error)}
     for each in found:
-        members = getattr(each, "exceptions", None)
-        context = each.__context__ if implicit else None
-        for link in (each.__cause__, context, *(members if isinstance(members, tuple) else ())):
-            if isinstance(link, BaseException) and id(link) not in seen:
+        for link in _links(each, implicit=implicit):
+            if id(link) not in seen:
                 seen.add(id(link))
                 found.append(link)
     return found
+
+
+def _links(error: BaseException, *, implicit: bool) -> list[BaseException]:
+    members = getattr(error, "exceptions", None)
+    links = (*(members if isinstance(members, tuple) else ()), error.__cause__, error.__context__ if implicit else None)
+    return [link for link in links if isinstance(link, BaseException)]
 
 
 def _unwrap(error: BaseException, *, implicit: bool) -> list[errors.RunstateError]:

@@ -30,6 +30,12 @@ def is_final(execution: Execution, error: BaseException) -> bool:
     return classify(error, non_retryable=execution.settings.non_retryable).job == "fail"
 
 
+def error_to_record(execution: Execution, error: Exception) -> BaseException:
+    """Return what stands for a step's error. A record cannot hold a group, so that is the member that decides."""
+    verdict = classify(error, non_retryable=execution.settings.non_retryable)
+    return verdict.blamed if isinstance(error, ExceptionGroup) else error
+
+
 async def run_function(call: DurableCall, function: Callable[[], Awaitable[T]]) -> T:
     """Run the function of the call's routine. It returns only after all its records have been replayed."""
     routine = call.routine
@@ -48,6 +54,8 @@ async def run_function(call: DurableCall, function: Callable[[], Awaitable[T]]) 
     except Exception as error:
         _note_raised(routine, error)
         _undo_polls_after_early_error(routine)
+        if (verdict := classify(error, non_retryable=routine.execution.settings.non_retryable)).job == "postpone":
+            raise verdict.blamed from verdict.blamed.__cause__  # so the engine meets no wrapped RetryLater
         raise
     return value
 

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from runstate._operations.call_tracking import call_variable, setting
+from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable.flows import Step
 from runstate._operations.durable.tries import ends_attempt
 from runstate._values.codec import MESSAGE_DATA
@@ -181,7 +182,7 @@ class FakeRoutine:
                 with setting(_ROUTINE, FakeRoutine(self.execution, key)):
                     return await step.function(key)
             except Exception as error:
-                if ends_attempt(error) or step.retry_delay(error, tries) is None:
+                if ends_attempt(error) or classify(error).job == "fail" or step.retry_delay(error, tries) is None:
                     raise
 
     def receive(self, verb: str, topics: Sequence[str], seconds: float | None) -> tuple[str, Any] | None:

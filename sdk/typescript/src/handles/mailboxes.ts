@@ -19,7 +19,7 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConflictError } from '../errors.js';
 import type { CallTracker } from '../operations/call-tracking.js';
 import { Consumer } from '../operations/consuming/consumer.js';
-import { RetryLater } from '../operations/consuming/delays.js';
+import { classify } from '../operations/consuming/verdicts.js';
 import type { LeasedMessage } from '../operations/consuming/deliveries.js';
 import { receive } from '../operations/consuming/receive.js';
 import { HOLD_MS } from '../operations/long-poll.js';
@@ -233,7 +233,7 @@ export class MailboxRef {
         await call.invoke(handler, undefined, [delivery.data, delivery]);
       } catch (error) {
         try {
-          if (!(error instanceof RetryLater)) await onError?.(error, delivery);
+          if (classify(error).job !== 'postpone') await onError?.(error, delivery);
         } catch (failure) {
           this.#space.session.warn(`the onError callback threw `, errorReport(failure));
         }

@@ -120,10 +120,11 @@ export class LeasedMessage {
 
   /** Reports that the work threw. By default, the message gets another attempt. `RetryLater` uses none. Never throws. */
   fail(error: unknown, fields: Nack = { retry: true }): Promise<void> {
+    const { blamed } = classify(error);
     return (this.#givingUp ??= this.#giveUp(() =>
-      error instanceof RetryLater
-        ? this.#postpone(error.delayMs)
-        : this.nack(error, { error: describeError(classify(error).refusal ?? error), ...fields }),
+      blamed instanceof RetryLater && fields.retry
+        ? this.#postpone(blamed.delayMs)
+        : this.nack(error, { error: describeError(blamed), ...fields }),
     ));
   }
 

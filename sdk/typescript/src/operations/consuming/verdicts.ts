@@ -1,4 +1,8 @@
-/** Decides what an error costs a job and a `once` key. sdk/fixtures/failures.json is the specification. */
+/**
+ * Decides what an error costs a job and a `once` key. sdk/fixtures/failures.json is the specification.
+ *
+ * An error keeps its meaning as the cause of another, and as a member of a group.
+ */
 
 import { causeChain, isTransient, refusalOf } from '../../codes.js';
 import * as errors from '../../errors.js';
@@ -23,6 +27,8 @@ export interface Circumstances {
   shared?: boolean;
   /** The job has had an earlier attempt. */
   retried?: boolean;
+  /** The error has left the handler of a durable job. */
+  durable?: boolean;
   /** Matches the errors that a queue lists as `nonRetryable`. */
   listed?: (error: unknown) => boolean;
 }
@@ -32,6 +38,8 @@ export interface Verdict {
   job: 'retry' | 'fail' | 'postpone' | 'return';
   /** `release` uses no attempt and stores no error. */
   once: 'retry' | 'fail' | 'release';
+  /** The error to report. It has decided the verdict, and may be inside a wrapper or a group. */
+  blamed: unknown;
   /** The refusal of a budget or a full space, which the error may only wrap. */
   refusal: errors.RunstateError | undefined;
   /** What a budget's refusal was about. */
@@ -39,22 +47,39 @@ export interface Verdict {
 }
 
 export function classify(error: unknown, circumstances: Circumstances = {}): Verdict {
-  const { unstarted, unstorable, shared, retried, listed } = circumstances;
+  const { unstarted, unstorable, shared, retried, durable, listed } = circumstances;
   const refusal = findRefusal(error);
   const cause = refusal && causeOf(refusal);
-  const verdict = (job: Verdict['job'], once: Verdict['once']): Verdict => ({ job, once, refusal, cause });
-  if (error instanceof RetryLater) return verdict('postpone', 'release');
+  const causes = causesOf(error);
+  const delays = causes.filter((each) => each instanceof RetryLater).sort((a, b) => a.delayMs - b.delayMs);
+  const postponed = new Set(delays.flatMap(causesOf));
+  const failures = causes.filter((each) => !postponed.has(each));
+  const final = failures.find((each) => isFinal(each, listed));
+  // A failure takes precedence over a delay in another branch, or it would stay unreported.
+  if (delays.length > 0 && final === undefined && failures.every((each) => causesOf(each).length > 1)) {
+    return { job: 'postpone', once: 'release', blamed: delays[0], refusal, cause };
+  }
+  const member = failures.find((each) => !(each instanceof AggregateError)) ?? error;
+  // These already quote their cause, and say what it has cost.
+  const isSummary = unstorable || member instanceof errors.OnceFailedError;
+  const blamed = refusal ?? (isSummary || final instanceof AggregateError ? member : (final ?? member));
+  const verdict = (job: Verdict['job'], once: Verdict['once']): Verdict => ({ job, once, blamed, refusal, cause });
   if (unstorable) return verdict('fail', 'fail');
   // Retries would keep the job's callers, and their worker slots, from serving other customers.
   if (cause?.exhausted) return verdict('fail', 'release');
   if (refusal !== undefined && cause === undefined) return verdict('return', 'release');
   // One customer's trouble must neither pause a worker nor fail a key for the others.
-  const ownTrouble = cause?.key !== undefined || (shared && error instanceof errors.StoppedError);
+  const ownTrouble =
+    cause?.key !== undefined || (shared && failures.some((each) => each instanceof errors.StoppedError));
   if (unstarted && !ownTrouble && (isShortage(error) || isMisconfiguration(error))) return verdict('return', 'release');
-  // One retry can help, because it asks again for the reply that may have filled the context.
-  const job = isFinal(error, listed) || (retried && isOversizedRequest(error)) ? 'fail' : 'retry';
+  const isFutile =
+    // Each further attempt would meet the same failure, for minutes at every level of a tree.
+    (durable && followsFailedJob(error)) ||
+    // One retry can help, because it asks again for the reply that may have filled the context.
+    (retried && isOversizedRequest(error));
+  const job = final !== undefined || isFutile ? 'fail' : 'retry';
   if (unstarted || ownTrouble) return verdict(job, 'release');
-  return verdict(job, error instanceof errors.NonRetryableError ? 'fail' : 'retry');
+  return verdict(job, failures.some((each) => each instanceof errors.NonRetryableError) ? 'fail' : 'retry');
 }
 
 /** Returns whether an error would keep every job of a queue from starting, until someone changes a setting. */
@@ -76,15 +101,14 @@ export function markFinal<T extends Error>(error: T): T {
 }
 
 function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
-  if (causesOf(error).some(isMarkedFinal)) return true;
-  if (error instanceof errors.OnceFailedError && error.cause !== undefined && isFinal(error.cause, listed)) return true;
+  if (isMarkedFinal(error)) return true;
   if (error instanceof errors.ConflictError && error.details.reason === 'input_differs') return true; // of a job's key
   return error instanceof errors.NonRetryableError || error instanceof errors.DeadlockError || listed?.(error) === true;
 }
 
 function isMarkedFinal(error: unknown): boolean {
   try {
-    return finalErrors.has(refusalOf(error) ?? (error as object));
+    return finalErrors.has(error as object) || finalErrors.has(refusalOf(error) as object);
   } catch {
     return false; // the getters of a thrown value can throw
   }
@@ -129,6 +153,7 @@ function unwrap(error: unknown): object[] {
   const all = new Set(causeChain(error));
   for (const each of all) {
     if (each instanceof AggregateError) each.errors.flatMap(causeChain).forEach((member) => all.add(member));
+    if (each instanceof SuppressedError) causeChain(each.suppressed).forEach((member) => all.add(member));
   }
   return [...all];
 }

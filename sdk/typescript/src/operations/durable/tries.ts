@@ -2,7 +2,7 @@
 
 import { routineRefusals } from '../billing/refusals.js';
 import { RetryLater } from '../consuming/delays.js';
-import { classify } from '../consuming/verdicts.js';
+import { classify, type Verdict } from '../consuming/verdicts.js';
 import { failureText, shorten } from './history/content.js';
 import { findUnread } from './engine/early-errors.js';
 import { doubt } from './engine/passing-errors.js';
@@ -19,8 +19,12 @@ export function endsAttempt(error: unknown): boolean {
   return job === 'postpone' || job === 'return' || cause !== undefined;
 }
 
-export function isFinal({ settings }: Execution, error: unknown): boolean {
-  return classify(error, { listed: (each) => settings.isListed?.(each) ?? false }).job === 'fail';
+export function isFinal(execution: Execution, error: unknown): boolean {
+  return verdictOn(execution, error).job === 'fail';
+}
+
+export function verdictOn({ settings }: Execution, error: unknown): Verdict {
+  return classify(error, { listed: (each) => settings.isListed?.(each) ?? false });
 }
 
 /** Runs the routine's function in the current region. It returns only after all its records have been replayed. */
@@ -47,6 +51,8 @@ export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Pr
     if (!(error instanceof Interrupted || execution.job.signal.aborted)) {
       noteThrown(routine, error);
       undoPollsAfterEarlyError(routine);
+      const { job, blamed } = verdictOn(execution, error);
+      if (job === 'postpone') throw blamed; // so the engine meets no wrapped RetryLater
     }
     throw error;
   }

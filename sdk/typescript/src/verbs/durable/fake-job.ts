@@ -5,6 +5,7 @@ import { ConfigError, NonRetryableError, ValidationError } from '../../errors.js
 import { isPlainObject, NotJson, parse } from '../../json.js';
 import { hashArguments } from '../../keys.js';
 import { CallTracker } from '../../operations/call-tracking.js';
+import { classify } from '../../operations/consuming/verdicts.js';
 import { toJson } from '../../operations/durable/history/exceptions.js';
 import type { Step } from '../../operations/durable/flows.js';
 import { endsAttempt } from '../../operations/durable/tries.js';
@@ -196,7 +197,8 @@ class FakeRoutine {
       try {
         return await fakeRoutines.run(new FakeRoutine(this.execution, key), () => step.run(key));
       } catch (error) {
-        if (endsAttempt(error) || step.retryDelayMs?.(error, tries) === undefined) throw error;
+        if (endsAttempt(error) || classify(error).job === 'fail') throw error;
+        if (step.retryDelayMs?.(error, tries) === undefined) throw error;
       }
     }
   }
