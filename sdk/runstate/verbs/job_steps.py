@@ -12,11 +12,12 @@ from typing import Any, Literal
 from runstate._operations.durable.history.content import read_contents
 from runstate._operations.durable.history.rules import HANDLER, Record
 from runstate._operations.durable.history.store import decode_body, read_pages
+from runstate._operations.durable.state import builds, step_names
 from runstate._operations.durable.state.step_keys import step_key
 from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
-from runstate.errors import AuthError, RunstateError
+from runstate.errors import AuthError, DivergedError, RunstateError
 from runstate.keys import OMIT_NONE
 
 
@@ -68,7 +69,7 @@ class JobStep:
         number: Its number in the history, for `Job.retry`. Numbers have gaps.
         kind: What it is.
         name: The model, the step's name, the topic or the question's ID.
-        state: `"started"` means that it is running or waiting, or that it will run again. A wait is `"withdrawn"`
+        state: `"started"` means that it is running or waiting, or that it was cut off. A wait is `"withdrawn"`
             if its call was cancelled. A model call is `"discarded"` if it was paid for, but a replay does not use it.
         parent: The number of the step that called it, or `None`.
         at: When a step or a wait started, or when a model call ended.
@@ -136,7 +137,10 @@ async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobSt
 
 
 async def read_steps_to_undo(space: Space, task_id: str, proof: Mapping[str, Any]) -> list[JobStep]:
-    """Return the steps with their keys and contents, newest first. `proof` has the token of the hook's job."""
+    """Return the steps with their keys and contents, newest first. `proof` has the token of the hook's job.
+
+    Raises DivergedError for a step that this code does not define, because the hook would not recognize its name.
+    """
     pages = [page async for page in read_pages(space, task_id, bodies="true", **proof)]
     rows = [row for page in pages for row in page["records"] if row["kind"] in ("step", "outcome", "part")]
     contents = await asyncio.to_thread(read_contents, rows, [], space.session.config.payload_store, strict=True)
@@ -144,9 +148,18 @@ async def read_steps_to_undo(space: Space, task_id: str, proof: Mapping[str, Any
     for row in reversed(rows):
         if row["kind"] == "step" and not row.get("discarded"):
             start = Record(row["number"], "step", HANDLER, decode_body(row["body"]) or {})
+            if step_names.is_gone(row["name"], start.body):
+                raise builds.written_by(_unknown_step(task_id, row["name"]), [start.body.get("build")])
             key = step_key(pages[0]["historyId"], start)
             steps.append(replace(_job_step(row, contents[row["number"]]), key=key))
     return steps
+
+
+def _unknown_step(task_id: str, name: str) -> DivergedError:
+    return DivergedError(
+        f"the hook must undo step {name!r} of job {task_id}, but this worker defines no step of that name. Run the "
+        "code that began the job. Or keep a step of that name defined, and let the hook undo it if it needs that."
+    )
 
 
 def _content(fields: Mapping[str, Any]) -> StepContent:

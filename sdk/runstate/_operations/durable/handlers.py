@@ -13,7 +13,7 @@ from runstate._operations.durable.engine import early_errors
 from runstate._operations.durable.engine.calls import DurableCall, Interrupted
 from runstate._operations.durable.history.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.state import restarts, streaming
+from runstate._operations.durable.state import failed_steps, restarts, streaming
 from runstate._operations.durable.state.attempt_end import HandlerEnd, Phase
 from runstate._operations.durable.state.identity import next_try, report_try
 from runstate._operations.durable.state.restarts import Restart
@@ -99,7 +99,10 @@ async def _error_stands(call: DurableCall, error: BaseException) -> bool:
             await early_errors.restart_after(call, error, unread)
     if execution.end.interrupt is not None or after_error(routine, error):
         return False
+    failed = failed_steps.find(call.store)
     await _note_failure(call, error)
+    if not (ends_attempt(error) or execution.check):
+        failed_steps.show(routine, error, failed)
     await call.flush()
     return True
 

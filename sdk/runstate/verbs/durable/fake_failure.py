@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Literal, TypeVar
 
+from runstate._operations.consuming.deliveries import format_error
 from runstate._values.codec import PLAIN
 from runstate.errors import ConfigError
 from runstate.keys import check_name
@@ -35,7 +36,8 @@ def failure(
         budget: The budget that has refused it.
         tags: The tags of its run.
         steps: Its steps in the order in which they ran: a name with a result for one that has succeeded, or only a
-            name for one that was cut off. Their keys are `"test-step-1"`, `"test-step-2"` and so on.
+            name for one that was cut off. An exception as the result makes a step that has failed, and the last of
+            those is the failure's `step`. Their keys are `"test-step-1"`, `"test-step-2"` and so on.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -48,8 +50,9 @@ def failure(
         raise ConfigError(f"state: must be 'failed', 'cancelled' or 'expired', not {state!r:.80}")
     if not isinstance(steps, (list, tuple)):
         raise ConfigError(f"steps: must be a list, such as [('reserve', 'seat 7'), 'charge'], not {steps!r:.80}")
-    made = [_step(number, step) for number, step in enumerate(steps, 1)]
-    return Failure("test-failed-job", state, reason or REASONS[state], budget, input, dict(tags or {}), made[::-1])
+    made = [_step(number, step) for number, step in enumerate(steps, 1)][::-1]
+    cause = next((each.name for each in made if each.state == state == "failed"), None)
+    return Failure("test-failed-job", state, reason or REASONS[state], budget, input, dict(tags or {}), made, cause)
 
 
 def _step(number: int, step: str | tuple[str, Any]) -> JobStep:
@@ -57,17 +60,18 @@ def _step(number: int, step: str | tuple[str, Any]) -> JobStep:
     if not is_cut_off and not (isinstance(step, (list, tuple)) and len(step) == 2):
         raise ConfigError(f"steps: each must be a name, or a pair of a name and a result, not {step!r:.80}")
     name, result = (step, None) if isinstance(step, str) else step
+    error = format_error(result) if isinstance(result, Exception) else None
     return JobStep(
         number=number,
         kind="step",
         name=check_name(name, "step"),
-        state="started" if is_cut_off else "succeeded",
+        state="started" if is_cut_off else "failed" if error else "succeeded",
         parent=None,
         at=datetime.now(UTC),
         seconds=None if is_cut_off else 0.0,
         input_tokens=None,
         output_tokens=None,
         cost=None,
-        content=StepContent(result=PLAIN.encode(result)),
+        content=StepContent(error=error) if error else StepContent(result=PLAIN.encode(result)),
         key=f"test-step-{number}",
     )

@@ -156,15 +156,13 @@ class Attempt(CallHooks):
         return lost_to_cancellation or self._received.task_state == "CANCELLED"
 
     def _classify(self, error: BaseException) -> Verdict:
-        verdict = classify(
+        return classify(
             error,
             non_retryable=self._policy.non_retryable,
             unstorable=self._unstorable,
             retried=self.context.attempt > 1,
+            durable=self._durable is not None,
         )
-        # Each further attempt would meet the same failure, for minutes at every level of a tree.
-        is_futile = self._durable is not None and follows_failed_job(error)
-        return replace(verdict, job="fail") if is_futile and verdict.job == "retry" else verdict
 
     async def _run_in_thread(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Wait for the handler's thread, unless the worker is `ending` and the lease is lost. It may never return."""
@@ -247,7 +245,10 @@ class Attempt(CallHooks):
     def _decode_input(self, data: Any) -> Any:
         if self._durable is not None:
             self._durable.dates.note_source(data)
-        return self._queue.codecs.input.decode(data)
+        try:
+            return self._queue.codecs.input.decode(data)
+        except ValidationError as error:
+            raise builds.written_by(error, ()) from error.__cause__  # the build of a producer is not known
 
     def prepare_result(self, value: Any) -> Any:
         self._check_cap()
@@ -363,15 +364,13 @@ class Attempt(CallHooks):
         if source is not None:
             fields["errorSource"] = source
         if self._durable is not None:
-            # A framework raises its own error for a tool that is gone. Any other final error is the handler's decision.
-            is_early = verdict.job == "retry" and builds.is_in_replay(self._durable)
-            if is_early or isinstance(error, DivergedError):
-                fields["decline"] = await builds.decline_fields(self._durable)
+            if verdict.is_failure:
+                fields["decline"] = await builds.decline_after(self._durable, verdict)
             with self._durable.store.lock:
                 fields["written"] = self._durable.store.flush()
         if self._hook_hold is not None:
             await self._hook_hold.precede_outcome()
-        await self._received.give_up(error, remedy=self._job.remedy, **fields)
+        await self._received.give_up(error, remedy=self._job.remedy, verdict=verdict, **fields)
 
     def _source_of(self, error: BaseException) -> str | None:
         """Return what a page may learn about the cause of an error. The cluster knows a budget's refusal anyway."""
@@ -391,16 +390,17 @@ class Attempt(CallHooks):
             logger.info("job %s of queue %r was cancelled with its run", job["taskId"], self._queue.name)
             return
         label = self._queue.settings.options.name_in_log(job)
+        text = format_error(self._classify(error).blamed)
         if self._received.is_declined:
             report(
                 f"job {job['taskId']} ({label}) of queue {self._queue.name!r} waits for another build, because this "
-                f"one cannot replay it. `runstate explain {job['taskId']}` says which to start. {format_error(error)}"
+                f"one cannot replay it. `runstate explain {job['taskId']}` says which to start. {text}"
             )
             return
         outcome = {"PENDING": " and will be retried", "FAILED": " and will not be retried"}
         report(
             f"job {job['taskId']} ({label}) of queue {self._queue.name!r} failed on "
-            f"attempt {self.context.attempt}{outcome.get(state or '', '')}: {format_error(error)}",
+            f"attempt {self.context.attempt}{outcome.get(state or '', '')}: {text}",
             error,
             brief=state == "PENDING",
             level=logging.ERROR if state in ("FAILED", None) else logging.WARNING,  # an unknown outcome may be final

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar
 
 from runstate._operations.durable.state.routines import ROUTINE, Execution
@@ -14,6 +14,7 @@ from runstate._transport.encoding import quote_segment
 from runstate._values import payloads
 from runstate._values.codec import Codec
 from runstate.errors import ConfigError, NonRetryableError, NotFoundError, ValidationError
+from runstate.keys import OMIT_NONE
 from runstate.verbs.job_steps import JobStep, read_steps_to_undo
 
 I = TypeVar("I")  # noqa: E741
@@ -37,6 +38,7 @@ class Failure(Generic[I]):
         tags: The tags of its run.
         steps: With `undo=True`, its steps at any depth, newest first, each with its `key` and its `content`. A step
             that has not succeeded may still have had its effect. Without `undo`, the list is empty.
+        step: The name of the step whose error has failed the job, or `None`. For nested steps, it is the outermost.
     """
 
     job_id: str
@@ -46,6 +48,7 @@ class Failure(Generic[I]):
     input: I
     tags: Mapping[str, str]
     steps: list[JobStep]
+    step: str | None = field(default=None, metadata={OMIT_NONE: True})
 
 
 def hook_handler(hook: Callable[[Failure[Any]], Any], codec: Codec, *, undo: bool) -> Callable[[Any], Any]:
@@ -95,4 +98,5 @@ def _failure(found: Fields, codec: Codec, data: Any, steps: list[JobStep]) -> Fa
     with suppress(ValidationError):  # this may be why the job has failed
         input = codec.decode(data)
     budget = found.get("cause", {}).get("budget")
-    return Failure(found["jobId"], found["state"].lower(), found["reason"], budget, input, found["tags"], steps)
+    state = found["state"].lower()
+    return Failure(found["jobId"], state, found["reason"], budget, input, found["tags"], steps, found.get("step"))

@@ -1,10 +1,12 @@
 /** Lists the history of a durable job, with or without its content. */
 
 import { hasCode } from '../codes.js';
-import { AuthError } from '../errors.js';
+import { AuthError, DivergedError } from '../errors.js';
 import { readContents, type StepContent } from '../operations/durable/history/content.js';
 import { decode, readPages } from '../operations/durable/history/store.js';
+import { writtenBy } from '../operations/durable/state/builds.js';
 import { stepKey } from '../operations/durable/state/step-keys.js';
+import { isGone } from '../operations/durable/state/step-names.js';
 import { unpack } from '../operations/payloads.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -17,7 +19,7 @@ export interface JobStep {
   /** The model, the step's name, the topic or the question's ID. */
   name: string;
   /**
-   * `started` means that it is running or waiting, or that it will run again. A wait is `withdrawn` if its call was
+   * `started` means that it is running or waiting, or that it was cut off. A wait is `withdrawn` if its call was
    * cancelled. A model call is `discarded` if it was paid for, but a replay does not use it.
    */
   state: 'started' | 'succeeded' | 'failed' | 'timed_out' | 'withdrawn' | 'discarded';
@@ -83,7 +85,11 @@ export async function readSteps(
   return listed.map((row) => jobStep(row, contents.get(row.number)));
 }
 
-/** Returns the steps with their keys and contents, newest first. `token` is that of the hook's job. */
+/**
+ * Returns the steps with their keys and contents, newest first. `token` is that of the hook's job.
+ *
+ * Throws `DivergedError` for a step that this code does not define, because the hook would not recognize its name.
+ */
 export async function readStepsToUndo(
   space: Space,
   taskId: string,
@@ -98,11 +104,19 @@ export async function readStepsToUndo(
   );
   if (failures.length > 0) throw failures[0];
   const starts = rows.filter(({ kind, discarded }) => kind === 'step' && !discarded).reverse();
-  return starts.map((row) => ({
-    ...jobStep(row, undefined),
-    content: contents.get(row.number)!,
-    key: stepKey(pages[0]!.historyId, { number: row.number, body: decode(row.body!) ?? {} }),
-  }));
+  return starts.map((row) => {
+    const body = decode(row.body!) ?? {};
+    if (isGone(row.name!, body)) throw writtenBy(unknownStep(taskId, row.name!), [body.build]);
+    const key = stepKey(pages[0]!.historyId, { number: row.number, body });
+    return { ...jobStep(row, undefined), content: contents.get(row.number)!, key };
+  });
+}
+
+function unknownStep(taskId: string, name: string): DivergedError {
+  return new DivergedError(
+    `the hook must undo step '${name}' of job ${taskId}, but this worker defines no step of that name. Run the code ` +
+      'that began the job. Or keep a step of that name defined, and let the hook undo it if it needs that.',
+  );
 }
 
 function jobStep(row: Wire<'StepView'>, content: StepContent | undefined): JobStep {

@@ -1,7 +1,8 @@
 """Leave a task that one build of a program cannot replay to its other builds.
 
-A worker names its build in each poll. If a task would fail in the replay of calls that another build has recorded, the
-worker *declines* it instead. The task becomes ready again with all its attempts, and that build no longer gets it.
+A worker names its build in each poll. If a task would fail on what another build has written, such as its history or
+its input, the worker *declines* it instead. The task becomes ready again with all its attempts, and that build no
+longer gets it.
 """
 
 from typing import Annotated, Any, NamedTuple

@@ -7,10 +7,11 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import CONTENT_OR_ADMIN, WORK, Audit, operation, query
 from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import FAILED, task_id_of
+from runstate_statemachine.primitives.queues.records import FAILED, Message, task_id_of
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import hook_holds, hooks
 from runstate_statemachine.primitives.tasks.history_query import require_content
@@ -35,7 +36,8 @@ class Failure(Response, frozen=True):
     """A task that has ended without success.
 
     `jobId` is its first generation. `reason` is the error of a FAILED task, and otherwise its `outcomeReason`. `tags`
-    are those of its run. With `undo`, the hook is to undo the task's steps.
+    are those of its run. With `undo`, the hook is to undo the task's steps. `step` is the step whose error has
+    failed the task. A worker reports that as the `name` of a note that ends the history.
     """
 
     task_id: str
@@ -46,6 +48,7 @@ class Failure(Response, frozen=True):
     tags: dict[str, str]
     undo: bool
     cause: FailureCauseView | UnsetType = UNSET
+    step: str | UnsetType = UNSET
 
 
 class HookHeld(Response, frozen=True):
@@ -85,7 +88,14 @@ def get_failure(view: View, request: GetFailure) -> Failure:
         tags=runs.tags_of(view, view.rows(runs.RUNS)[task.scope_id]),
         undo=hook.undoes,
         cause=cause_view(task.cause) if task.state == FAILED else UNSET,
+        step=_failed_step(view, task) if task.state == FAILED else UNSET,
     )
+
+
+def _failed_step(view: View, task: Message) -> str | UnsetType:
+    history = histories.find(view, task.history_id)
+    last = None if history is None else histories.find_record(view, history, history.last_record)
+    return last.name if last is not None and last.kind == "note" and not last.discarded else UNSET
 
 
 @operation(

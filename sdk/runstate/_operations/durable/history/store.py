@@ -156,7 +156,9 @@ class Store:
         with self.lock:
             records = []
             for row, parts in heads:
-                if (body := decode_body("".join(parts))) is None:  # its worker died between two parts
+                body = decode_body("".join(parts))
+                if body is None or "forReaders" in body:  # without a body, its worker died between two parts
+                    self._bytes -= sum(map(len, parts))
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
                 records.append(_record(row, body, parts))
@@ -317,6 +319,12 @@ class Store:
         self._bytes = self._bytes + size
         self._add(record := _record(head, body, parts))
         return record, self._enqueue([_Write(head, companion=companion), *map(_Write, rest)])
+
+    def append_for_readers(self, kind: Kind, parent: int, body: Fields, name: str, **fields: Any) -> None:
+        """Add a record that no replay gets, because the next attempt discards it. A full history does without it."""
+        with suppress(NonRetryableError):
+            record, _ = self.append(kind, parent, {**body, "forReaders": True}, name, **fields)
+            self.history.discard([record])
 
     def discard(self, records: Sequence[Record]) -> Flag:
         """Remove records, and return the flag of the write."""

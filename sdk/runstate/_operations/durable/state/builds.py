@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import takewhile
 from typing import Any
 
+from runstate._operations.consuming.verdicts import Verdict
 from runstate._operations.durable.history.rules import HANDLER
 from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.state.routines import Execution
+from runstate.errors import DivergedError
 
 BUILDS_MAX = 8  # that the cluster takes
+_WRITTEN_BY = "_written_by"  # the attribute with which `written_by` marks an error
+
+
+def written_by(error: Exception, builds: Iterable[str | None]) -> Exception:
+    """Mark an error about data outside the job's history, which other builds may be able to use. Return it."""
+    vars(error)[_WRITTEN_BY] = list(builds)
+    return error
 
 
 def other_builds(store: Store) -> list[str | None]:
@@ -24,12 +35,42 @@ async def decline_fields(execution: Execution) -> dict[str, Any] | None:
     store = execution.store
     with store.lock:
         others = other_builds(store)
-    if not others:
+    return _fields(store, others) if others else None
+
+
+async def decline_after(execution: Execution, verdict: Verdict) -> dict[str, Any] | None:
+    """Return the `decline` of a nack, if what another build has written may be the cause of a failure."""
+    store = execution.store
+    if store.history.build is not None and (writers := vars(verdict.blamed).get(_WRITTEN_BY)) is not None:
+        with store.lock:
+            return _fields(store, [*writers, *other_builds(store)])
+    if isinstance(verdict.blamed, DivergedError):
+        return await decline_fields(execution)
+    # A framework raises its own error for a tool that is gone. Any other final error is the handler's decision.
+    if verdict.job != "retry":
         return None
-    return {"build": store.history.build, "recordedBy": [name for name in others if name is not None][:BUILDS_MAX]}
+    is_outage = verdict.cause is not None or execution.has_model_failed
+    if _is_in_replay(execution) or not (is_outage or _has_taken_over(store)):
+        return await decline_fields(execution)
+    return None
 
 
-def is_in_replay(execution: Execution) -> bool:
+def _fields(store: Store, others: Iterable[str | None]) -> dict[str, Any]:
+    names = [name for name in dict.fromkeys(others) if name is not None]
+    return {"build": store.history.build, "recordedBy": names[:BUILDS_MAX]}
+
+
+def _has_taken_over(store: Store) -> bool:
+    """Return whether this build has completed a step since the last call of another."""
+    history = store.history
+    with store.lock:
+        calls = sorted(history.records_with("key"), key=lambda call: -call.number)
+        own = takewhile(lambda call: call.body.get("build") == history.build, calls)
+        outcomes = [history.outcome_of(call) for call in own if call.kind == "step"]
+    return any(outcome is not None and not outcome.failed for outcome in outcomes)
+
+
+def _is_in_replay(execution: Execution) -> bool:
     """Return whether the history has a record that the attempt has not reached."""
     with execution.store.lock:
         replay = execution.replays.get(HANDLER)

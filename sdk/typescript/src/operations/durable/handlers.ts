@@ -7,6 +7,7 @@ import { followsFailedJob } from '../consuming/verdicts.js';
 import type { Task } from '../tasks.js';
 import { type HandlerEnd, Phase } from './state/attempt-end.js';
 import { findUnread, forgetRestart, restartAfter } from './engine/early-errors.js';
+import { findFailedSteps, showFailedSteps } from './state/failed-steps.js';
 import { nextTry, reportTry } from './state/identity.js';
 import { reportOpenWaits } from './other-jobs/job-waits.js';
 import { Pauser } from './other-jobs/pauses.js';
@@ -15,7 +16,7 @@ import { limitRestart, Restart } from './state/restarts.js';
 import { type Execution, Routine, runningAttempts } from './state/routines.js';
 import { showResult } from './state/streaming.js';
 import { HANDLER, type HistoryRecord, isStart } from './history/rules.js';
-import { afterError, endsAttempt, isFinal, runFunction } from './tries.js';
+import { afterError, endsAttempt, isFinal, runFunction, verdictOn } from './tries.js';
 import { warnOfIdleMeters } from './warnings/idle-meters.js';
 import { watchForLostSlot } from './warnings/lost-slots.js';
 
@@ -59,7 +60,12 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
     if (end.interrupt === undefined) afterError(routine, error);
     await store.flushed;
     if (end.interrupt === undefined) {
+      const failed = findFailedSteps(store.history);
       await noteFailure(routine, error);
+      if (!(endsAttempt(error) || execution.check)) {
+        showFailedSteps(routine, error, verdictOn(execution, error).blamed, failed);
+        await store.flushed;
+      }
       throw error;
     }
   }

@@ -2,6 +2,7 @@
 
 import { checkName, checkOptions, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
+import { describeError, isError } from '../../runtime/log.js';
 import type { StepToUndo } from '../job-steps.js';
 import type { Failure } from '../queues/failures.js';
 
@@ -18,7 +19,8 @@ export interface FakeFailureOptions {
   tags?: Readonly<Record<string, string>> | undefined;
   /**
    * The job's steps in the order in which they ran: a name with a result for one that has succeeded, or only a name for one
-   * that was cut off. Their keys are `'test-step-1'`, `'test-step-2'` and so on.
+   * that was cut off. An error as the result makes a step that has failed, and the last of those is the failure's `step`.
+   * Their keys are `'test-step-1'`, `'test-step-2'` and so on.
    */
   steps?: readonly (string | readonly [name: string, result: unknown])[] | undefined;
 }
@@ -33,7 +35,9 @@ export function fakeFailure<I>(input: I, options: FakeFailureOptions = {}): Fail
     throw new ConfigError(`steps: must be an array, such as [['reserve', 'seat 7'], 'charge'], not ${show(steps)}`);
   }
   const made = (steps as readonly FakeStep[]).map((step, index) => fakeStep(step, index + 1)).reverse();
-  return { jobId: 'test-failed-job', state, reason: reason ?? REASONS[state], budget, input, tags, steps: made };
+  const cause = state === 'failed' && made.find((each) => each.state === 'failed');
+  const failure = { jobId: 'test-failed-job', state, reason: reason ?? REASONS[state], budget, input, tags };
+  return { ...failure, steps: made, ...(cause && { step: cause.name }) };
 }
 
 function fakeStep(step: FakeStep, number: number): StepToUndo {
@@ -41,18 +45,19 @@ function fakeStep(step: FakeStep, number: number): StepToUndo {
   if (!isCutOff && !(Array.isArray(step) && step.length === 2)) {
     throw new ConfigError(`steps: each must be a name, or a pair of a name and a result, not ${show(step)}`);
   }
+  const error = isError(step[1]) ? describeError(step[1]) : undefined;
   return {
     number,
     kind: 'step',
     name: checkName(isCutOff ? step : step[0], 'step'),
-    state: isCutOff ? 'started' : 'succeeded',
+    state: isCutOff ? 'started' : error ? 'failed' : 'succeeded',
     parent: null,
     at: new Date(),
     seconds: isCutOff ? null : 0,
     inputTokens: null,
     outputTokens: null,
     cost: null,
-    content: isCutOff ? {} : { result: step[1] },
+    content: isCutOff ? {} : error ? { error } : { result: step[1] },
     key: `test-step-${number}`,
   };
 }

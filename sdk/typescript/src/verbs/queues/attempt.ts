@@ -18,7 +18,7 @@ import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.j
 import { classify, followsFailedJob } from '../../operations/consuming/verdicts.js';
 import { listedErrors } from '../../operations/durable/history/exceptions.js';
 import { runHandler } from '../../operations/durable/handlers.js';
-import { declineFields, isInReplay } from '../../operations/durable/state/builds.js';
+import { declineAfter } from '../../operations/durable/state/builds.js';
 import { openHistory } from '../../operations/durable/state/identity.js';
 import { Execution } from '../../operations/durable/state/routines.js';
 import { Store } from '../../operations/durable/history/store.js';
@@ -202,32 +202,30 @@ export class Attempt {
     const { lease, message } = received;
     const { started, unstorable } = this.#call;
     const listed = (each: unknown): boolean => this.#isListed(each);
-    const { job: verdict, refusal } = classify(error, {
+    const durable = this.#durable;
+    const verdict = classify(error, {
       unstarted: !started,
       unstorable,
       retried: message.attempt > 1,
+      durable: durable !== undefined,
       listed,
     });
-    if (verdict === 'return') throw error;
+    const { blamed, refusal } = verdict;
+    if (verdict.job === 'return') throw error;
     if (this.#hookHold) await this.#hookHold.precedeOutcome();
-    if (verdict === 'postpone') return this.#job.fail(error);
+    if (verdict.job === 'postpone') return this.#job.fail(error);
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
-    // Each further attempt of a durable job would meet the same failure, for minutes at every level of a tree.
-    const isFutile = this.#durable !== undefined && followsFailedJob(error);
-    const retry = verdict === 'retry' && !isFutile;
+    const retry = verdict.job === 'retry';
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
     const { remedy } = this.#job;
-    // A framework throws its own error for a tool that is gone. Any other final error is the handler's decision.
-    const durable = this.#durable;
-    const isStuck = durable && (error instanceof DivergedError || (retry && isInReplay(durable)));
     const failing = this.#job.fail(error, {
       retry,
-      ...(isStuck && { decline: declineFields(durable) }),
+      decline: durable && declineAfter(durable, verdict),
       errorSource: this.#sourceOf(error),
       ...(ms !== undefined && { delayMs: Math.ceil(ms) }),
-      ...(remedy !== undefined && { error: `${describeError(error)}\n${remedy}` }),
+      error: describeError(blamed) + (remedy === undefined ? '' : `\n${remedy}`),
     });
     if (timedOut) {
       this.#span.fail(error);
@@ -236,7 +234,7 @@ export class Attempt {
     await failing;
     if (wasLost || this.#endedWithRequest(error)) return;
     this.#span.fail(error);
-    await this.#report(refusal ?? error, timedOut || refusal !== undefined);
+    await this.#report(blamed, timedOut || refusal !== undefined);
   }
 
   /** Returns what a page may learn about the cause of an error. The cluster knows a budget's refusal anyway. */

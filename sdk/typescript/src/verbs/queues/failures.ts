@@ -29,6 +29,8 @@ export interface Failure<I = unknown> {
    * Without `undo`, the array is empty.
    */
   steps: StepToUndo[];
+  /** The name of the step whose error has failed the job. For nested steps, it is the outermost. */
+  step?: string;
 }
 
 /** Returns the handler of a hook's queue. A job that has ended cannot change, so reading it needs no step. */

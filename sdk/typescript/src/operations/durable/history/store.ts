@@ -176,8 +176,10 @@ export class Store {
     for (const { row, parts } of heads) {
       const body = decode(parts.join(''));
       // Without a body, its worker died between two parts.
-      if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
-      else stored.push({ ...recordOf(row, body, parts), generation: row.generation });
+      if (body === undefined || 'forReaders' in body) {
+        this.#bytes -= parts.join('').length;
+        this.#discard(parts.map((_, at) => row.number + at));
+      } else stored.push({ ...recordOf(row, body, parts), generation: row.generation });
     }
     const { records, origin } = upcast(stored, this.imported);
     this.origin = origin;
@@ -328,6 +330,15 @@ export class Store {
     return this.#append({ kind: 'note', parent: routine || undefined }, body).record;
   }
 
+  /** Adds a record that no replay gets, because the next attempt discards it. A full history does without it. */
+  appendForReaders(fields: Fields, body: Body): void {
+    try {
+      this.history.discard([this.#append(fields, { ...body, forReaders: true }).record]);
+    } catch (error) {
+      if (!(error instanceof NonRetryableError)) throw error;
+    }
+  }
+
   #append(fields: Fields, body: Body, companion?: Companion): { record: HistoryRecord; written: Promise<unknown> } {
     // Every record repeats the format, and every call the other facts, or a discard could lose them.
     body = { ...body, beganIn: this.origin.format };
@@ -354,7 +365,8 @@ export class Store {
     const errors = [{ record: head, companion }, ...parts.map((record) => ({ record }))].map((each) =>
       this.#enqueue(each),
     );
-    if (record.failed) this.#reportFailure(record); // before the write ends, or a crash could leave it in no log
+    // Before the write ends, or a crash could leave it in no log.
+    if (record.failed && !('forReaders' in body)) this.#reportFailure(record);
     return { record, written: errors.at(-1)! };
   }
 

@@ -1,11 +1,21 @@
 /** Leaves a job that this build cannot replay to the other builds, instead of failing it. */
 
+import { DivergedError } from '../../../errors.js';
 import type { Wire } from '../../../transport/routes.js';
+import type { Verdict } from '../../consuming/verdicts.js';
 import { HANDLER, type History } from '../history/rules.js';
 import type { Execution } from './routines.js';
 
 /** How many the cluster takes. */
 const BUILDS_MAX = 8;
+
+const writers = new WeakMap<object, (string | undefined)[]>();
+
+/** Marks an error about data outside the job's history, which other builds may be able to use. Returns it. */
+export function writtenBy(error: Error, builds: (string | undefined)[]): Error {
+  writers.set(error, builds);
+  return error;
+}
 
 /** Returns the other builds that have recorded calls, newest first, if this one has a name. */
 export function otherBuilds(history: History): (string | undefined)[] {
@@ -17,12 +27,36 @@ export function otherBuilds(history: History): (string | undefined)[] {
 /** Returns the `decline` of a nack, or `undefined` if this build has recorded the whole history, or has no name. */
 export function declineFields({ store: { history } }: Execution): Wire<'Decline'> | undefined {
   const others = otherBuilds(history);
-  if (others.length === 0) return undefined;
-  return { build: history.build!, recordedBy: others.filter((name) => name !== undefined).slice(0, BUILDS_MAX) };
+  return others.length > 0 ? fieldsOf(history, others) : undefined;
+}
+
+/** Returns the `decline` of a nack, if what another build has written may be the cause of a failure. */
+export function declineAfter(execution: Execution, { job, blamed, cause }: Verdict): Wire<'Decline'> | undefined {
+  const { history } = execution.store;
+  const builds = writers.get(blamed as object);
+  if (builds && history.build !== undefined) return fieldsOf(history, [...builds, ...otherBuilds(history)]);
+  if (blamed instanceof DivergedError) return declineFields(execution);
+  // A framework throws its own error for a tool that is gone. Any other final error is the handler's decision.
+  if (job !== 'retry') return undefined;
+  const isOutage = cause !== undefined || execution.hasModelFailed;
+  return isInReplay(execution) || !(isOutage || hasTakenOver(history)) ? declineFields(execution) : undefined;
+}
+
+function fieldsOf(history: History, others: (string | undefined)[]): Wire<'Decline'> {
+  const names = [...new Set(others)].filter((name) => name !== undefined);
+  return { build: history.build!, recordedBy: names.slice(0, BUILDS_MAX) };
+}
+
+/** Returns whether this build has completed a step since the last call of another. */
+function hasTakenOver(history: History): boolean {
+  const calls = history.recordsWith('key').sort((a, b) => a.number - b.number);
+  const own = calls.slice(calls.findLastIndex(({ body }) => body.build !== history.build) + 1);
+  const outcomes = own.filter(({ kind }) => kind === 'step').map((start) => history.outcomeOf(start));
+  return outcomes.some((outcome) => outcome !== undefined && !outcome.failed);
 }
 
 /** Returns whether the history has a record that the attempt has not reached. */
-export function isInReplay({ replays, store }: Execution): boolean {
+function isInReplay({ replays, store }: Execution): boolean {
   return [HANDLER, ...store.history.openSteps()].some((number) => {
     const replay = replays.get(number);
     return replay === undefined || replay.awaited !== undefined;
