@@ -13,6 +13,7 @@ import secrets
 from base64 import b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from datetime import datetime
 from hashlib import sha256
 
 import msgspec
@@ -24,6 +25,7 @@ from runstate_statemachine.core.declarations import Operation
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.timers.recurrence import ZONE_DEFAULT
 from runstate_statemachine.schema.errors import UNAVAILABLE, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import time_ms
 
 SECRET_BYTES = 32
 SECRET_PREFIX = "rsk_"
@@ -37,16 +39,17 @@ class _CronFields(msgspec.Struct, rename="camel"):
 
     cron: str | None = None
     time_zone: str = ZONE_DEFAULT
+    at: datetime | None = None
 
 
 _decode_cron = msgspec.json.Decoder(_CronFields).decode
 
 
 class ServerFields:
-    """Generates the server field of one declared operation."""
+    """Generates the server fields of one declared operation."""
 
     def __init__(self, declared: Operation, replica: Replica) -> None:
-        assert len(declared.server_fields) == 1, declared.name
+        assert declared.server_fields[1:] in ((), ("offset_ms",)), declared.name
         assert declared.server_fields[0] in _FIELDS, declared.name
         self._declared = declared
         self._replica = replica
@@ -57,7 +60,7 @@ class ServerFields:
 
         Raises VALIDATION_FAILED.
         """
-        if self._declared.server_fields != ("first_ms",) or (given := _decode_cron(arguments)).cron is None:
+        if "first_ms" not in self._declared.server_fields or (given := _decode_cron(arguments)).cron is None:
             return arguments
         async with self._throttle_cron():
             try:
@@ -83,7 +86,7 @@ class ServerFields:
             return await propose(self._declared, call, idempotency, await self._with_connected(call, arguments))
         if self._declared.server_fields == ("peers",):
             return await propose(self._declared, call, idempotency, await self._with_peers(call, arguments))
-        if self._declared.server_fields == ("first_ms",):
+        if "first_ms" in self._declared.server_fields:
             return await propose(self._declared, call, idempotency, await self._with_first_time(call, arguments))
         secret = SECRET_PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         hashed = b64encode(sha256(secret.encode()).digest()).decode()
@@ -125,6 +128,9 @@ class ServerFields:
             now_ms = self._replica.machine.view(call.space, call.actor).read_now_ms
             first_ms = cron.next_ms(given.cron, given.time_zone, now_ms)
         assert first_ms is not None, given
+        offset_ms = cron.offset_ms(given.time_zone, first_ms if given.at is None else time_ms(given.at))
+        if offset_ms and "offset_ms" in self._declared.server_fields and self._replica.machine.feature_level >= 9:
+            arguments = _add_field(arguments, "offsetMs", offset_ms)
         return _add_field(arguments, "firstMs", first_ms)
 
     @asynccontextmanager

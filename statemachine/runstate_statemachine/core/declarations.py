@@ -152,7 +152,7 @@ class Operation:
             schema, event or audit row. They need defaults. `hash` is the SHA-256 hash of a new secret, which the node
             adds as `key` to the first response but never to a replay. `incarnation` is that of the named node's current
             connection. `spoken` has the highest feature level of each connected member. `first_ms` is the first firing
-            time of a cron schedule.
+            time of a cron schedule, and `offset_ms` is the UTC offset of its time zone at that time.
         lookup: Returns the response if there is nothing to change, otherwise None. It may raise, for example on
             conflicting settings. A node calls it after a ReadIndex and proposes the operation only on None. The apply
             loop calls it again. A PUT of an existing resource therefore writes no log entry and needs only `work` or

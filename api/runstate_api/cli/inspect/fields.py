@@ -36,7 +36,7 @@ consumptions cooldown_until count count_max counts created cron currency current
 deleted depth discard_input dry_run effective ended ends_as epoch error_code estimated event_count event_days exact
 exhausted expected expected_members fail_once failed_before failed_only feature_level final firings floor following
 freed_bytes freed_records generation generation_floor grants handed_back has_requirements head head_needs hold holder
-holder_session inbox incarnation include_descendants index input_tokens keep_position keeps_tasks key_released
+holder_session imported inbox incarnation include_descendants index input_tokens keep_position keeps_tasks key_released
 key_update kind lapses last_event last_key last_task_key latest lease lease_floor leave lengths limit line log lost
 max_attempts max_bytes max_lapses max_outstanding max_records max_tasks message message_ids messages meter min_ended
 missed mode model name named nearly_full needs next_cursor now number observation_bytes of on_expiry once once_key
@@ -101,6 +101,7 @@ _KINDS_BY_SOURCE = {
     "calls": {"key": Kind.PUBLIC},
     "claims": {"key": Kind.PUBLIC},
     "ended_waiters": {"result": Kind.PUBLIC},
+    "ended_keys": {"key_digest": Kind.PUBLIC},
     "erasures": {"owners": Kind.PAYLOAD} | dict.fromkeys(("first_event", "is_scanning", "scan"), Kind.PUBLIC),
     "events": {"milestones": Kind.EVENTS, "others": Kind.EVENTS, "key": Kind.PUBLIC},
     "group_cancellations": dict.fromkeys(("owner", "reached_through", "discarded", "step"), Kind.PUBLIC),
@@ -125,7 +126,8 @@ _KINDS_BY_SOURCE = {
     "once": {"key": Kind.PUBLIC},
     "paces": {"by_format": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
-    "purges": dict.fromkeys(("erase", "erased_events", "records_max", "space_records", "used_permille"), Kind.PUBLIC),
+    "purges": dict.fromkeys(("erase", "erased_events", "records_max", "space_records", "used_permille"), Kind.PUBLIC)
+    | dict.fromkeys(("failed_undo_queue", "key_digest", "until"), Kind.PUBLIC),
     "reservations": {"charge_key": Kind.PUBLIC, "key": Kind.PUBLIC},
     "scopes": {"key": Kind.PUBLIC},
     "settings_histories": {"setting": Kind.PUBLIC, "values": Kind.PUBLIC},

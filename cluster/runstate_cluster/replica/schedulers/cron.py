@@ -89,6 +89,15 @@ def next_ms(cron: str, time_zone: str, after_ms: int) -> int | None:
     return None
 
 
+def offset_ms(time_zone: str, at_ms: int) -> int:
+    """Return the UTC offset of a time zone at a time. Raises CronError."""
+    try:
+        local = (_EPOCH + timedelta(milliseconds=at_ms)).astimezone(_zone(time_zone))
+    except OverflowError:  # beyond the last year that datetime supports
+        return 0
+    return (local.utcoffset() or timedelta()) // timedelta(milliseconds=1)
+
+
 @cache
 def _names() -> frozenset[str]:
     return frozenset(files("tzdata").joinpath("zones").read_text(encoding="ascii").split())

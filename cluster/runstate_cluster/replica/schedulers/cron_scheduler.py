@@ -12,6 +12,8 @@ import logging
 from itertools import islice
 from typing import Protocol
 
+from msgspec import UNSET
+
 from runstate_cluster.replica.schedulers import cron
 from runstate_cluster.runtime import failpoints
 from runstate_statemachine.machine import Machine
@@ -71,7 +73,11 @@ class CronScheduler:
             assert timer.after_ms is not None, timer
             expression, zone = timer.recurrence.cron or "", timer.recurrence.time_zone or ""
             try:
-                operations.append(schedule_operation(timer, cron.next_ms(expression, zone, timer.after_ms)))
+                at_ms = cron.next_ms(expression, zone, timer.after_ms)
+                offset_ms = 0
+                if at_ms is not None and timer.task is not UNSET and self._machine.feature_level >= 9:
+                    offset_ms = cron.offset_ms(zone, at_ms)
+                operations.append(schedule_operation(timer, at_ms, offset_ms))
             except cron.CronError as error:
                 log.error("failed to compute the next firing time of timer %s, will retry: %s", timer.id, error)
                 self._retry_at[timer.id] = now + RETRY_S

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from datetime import UTC, tzinfo
 from typing import Any
 
-from runstate._runtime.reporting import report_once
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.units import Duration, parse_duration
 from runstate.verbs.jobs import Locate
-
-_FIELD_RANGES = {"minutes": 60, "hours": 24, "days": 31, "months": 12, "weekdays": 7}
 
 
 def parse(name: str, cron: str | None, every: Duration | None, time_zone: str | tzinfo | None) -> dict[str, Any]:
@@ -24,7 +20,6 @@ def parse(name: str, cron: str | None, every: Duration | None, time_zone: str | 
     if (cron is None) == (every is None):
         raise ConfigError(f"schedule {name!r}: pass exactly one of cron= and every=")
     if every is None:
-        _warn_if_step_is_too_long(name, str(cron))
         return drop_none(name=name, cron=cron, timeZone=None if time_zone is None else _zone_name(time_zone))
     if time_zone is not None:
         raise ConfigError(f"schedule {name!r}: time_zone= applies only to cron=; remove it, or use cron=")
@@ -39,16 +34,6 @@ def _zone_name(zone: str | tzinfo) -> str:
     if not isinstance(name, str):
         raise ConfigError(f'time_zone: must be a name such as "Europe/Berlin", or a ZoneInfo, not {zone!r:.80}')
     return name
-
-
-def _warn_if_step_is_too_long(name: str, cron: str) -> None:
-    """A step starts again in each hour, day, month, year or week, so `*/90` minutes fires hourly."""
-    for field, (unit, count) in zip(cron.split(), _FIELD_RANGES.items(), strict=False):
-        if any(int(step) > count for step in re.findall(r"/(\d{1,9})", field)):
-            report_once(
-                f"schedule {name!r}: {field!r} in cron={cron!r} counts only up to {count} {unit} and starts again, "
-                "so it fires more often than its step says. For a fixed interval, pass every= instead."
-            )
 
 
 async def declare(space: Space, locate: Locate, fields: Mapping[str, Any]) -> None:

@@ -72,20 +72,24 @@ describe('schedules', { concurrency: true }, () => {
     assert.deepEqual(await digest.job(id).result(), [null, 'acme']);
   });
 
-  it('follow their time zone, also with a shorthand', async (t) => {
-    const { rs, server } = await start(t);
-    await rs.queue('digest').schedule('nightly', { cron: '@daily', timeZone: 'Asia/Tokyo' });
+  it('follow their time zone, also with a shorthand, and send the time in it', async (t) => {
+    const { rs, server, serve } = await start(t);
+    const digest = rs.queue('digest', (when) => when.slice(10));
+    await digest.schedule('nightly', { cron: '@daily', timeZone: 'Asia/Tokyo' });
     const [{ nextFireAt }] = (await server.http('GET', '/schedules')).schedules;
     assert.match(nextFireAt, /T15:00:00/);
+    await server.advance(86_400);
+    const { id } = await eventually(async () => (await tasksOf(server))[0]);
+    serve();
+    assert.equal(await digest.job(id).result(), 'T00:00:00.000+09:00');
   });
 
-  it("warn once about a step that exceeds its field's range", async (t) => {
-    const { rs, server } = await start(t);
-    const digest = rs.queue('digest');
-    for (const cron of ['*/60 * * * *', '*/45 */24 */31 */12 */7']) await digest.schedule('poll', { cron });
-    for (const cron of ['*/90 * * * *', '*/90 * * * *', '0 0,1-23/36 * * *']) await digest.schedule('poll', { cron });
-    const fields = server.warnings.map((warning) => /only up to (\d+ \w+) .* pass every/.exec(warning)?.[1]);
-    assert.deepEqual(fields, ['60 minutes', '24 hours']);
+  it('refuse a step that exceeds its field', async (t) => {
+    const digest = (await start(t)).rs.queue('digest');
+    await assert.rejects(digest.schedule('poll', { cron: '*/90 * * * *' }), {
+      name: 'ValidationError',
+      message: /`every`/,
+    });
   });
 
   it('of a named timer change with update', async (t) => {

@@ -8,11 +8,13 @@ the unscheduled timers in the index.
 from collections.abc import Iterator
 
 import msgspec
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.primitives.timers import state as timers
-from runstate_statemachine.primitives.timers.recurrence import WallMs
+from runstate_statemachine.primitives.timers.recurrence import OffsetMs, WallMs
 from runstate_statemachine.primitives.timers.state import AWAITING_SCHEDULE, TIMERS, Timer
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
 from runstate_statemachine.schema.types import Id, Request, Response
@@ -20,11 +22,15 @@ from runstate_statemachine.store.tables import Store
 
 
 class ScheduleTimer(Request, frozen=True):
-    """Set `fire_at_ms` as the first wall time after `after_ms`, or None if the schedule has no further times."""
+    """Set `fire_at_ms` as the first wall time after `after_ms`, or None if the schedule has no further times.
+
+    `offset_ms` is the UTC offset of a queue's schedule at that time.
+    """
 
     timer_id: Id
     after_ms: WallMs
     fire_at_ms: WallMs | None = None
+    offset_ms: OffsetMs | UnsetType = UNSET
 
 
 class Scheduled(Response, frozen=True):
@@ -35,7 +41,11 @@ class Scheduled(Response, frozen=True):
 
 
 @operation(
-    "timers.schedule", access=Access.SYSTEM, idempotent=True, events=("timer.cancelled", *timers.SCHEDULE_EVENTS)
+    "timers.schedule",
+    access=Access.SYSTEM,
+    idempotent=True,
+    events=("timer.cancelled", *timers.SCHEDULE_EVENTS),
+    later_fields={"offset_ms": 9},
 )
 def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
     """Set the next time of a cron timer. A past time fires immediately, and no time ends the timer.
@@ -48,6 +58,8 @@ def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
         return Scheduled(request.timer_id, None)
     fire_at_ms = request.fire_at_ms
     if timer.after_ms == request.after_ms and (fire_at_ms is None or request.after_ms < fire_at_ms):
+        if timer.task is not UNSET:
+            timer = replace(timer, task=replace(timer.task, offset_ms=request.offset_ms))
         timer = timers.set_next(context, timer, fire_at_ms)
     return Scheduled(timer.id, timer.state)
 
@@ -57,7 +69,7 @@ def awaiting_schedule(store: Store) -> Iterator[Timer]:
     return store.rows(TIMERS).ordered(AWAITING_SCHEDULE, "")
 
 
-def schedule_operation(timer: Timer, fire_at_ms: int | None) -> bytes:
+def schedule_operation(timer: Timer, fire_at_ms: int | None, offset_ms: int = 0) -> bytes:
     """Encode the operation that sets a timer's next time. None means that there is no further time."""
-    request = ScheduleTimer(timer_id=timer.id, after_ms=timer.after_ms or 0, fire_at_ms=fire_at_ms)
+    request = ScheduleTimer(timer.id, timer.after_ms or 0, fire_at_ms, offset_ms or UNSET)
     return encode_operation("timers.schedule", timer.space, SYSTEM, 0, None, msgspec.json.encode(request))

@@ -146,6 +146,7 @@ class CreateTimer(Request, frozen=True):
         cron: A five-field cron expression.
         time_zone: IANA time zone of `cron`, by default UTC.
         missed: SKIP (default) or CATCH_UP; see `recurrence`.
+        imported: The timer comes from an export, so a step of `cron` may exceed its field.
         first_ms: The first time of `cron`, filled in by the node.
     """
 
@@ -156,6 +157,7 @@ class CreateTimer(Request, frozen=True):
     cron: Cron | None = None
     time_zone: TimeZone | None = None
     missed: Missed | None = None
+    imported: bool = False
     first_ms: WallMs = 0
 
 
@@ -179,6 +181,7 @@ EVENTS = ("timer.created", "timer.fired")
     errors=ERRORS,
     events=EVENTS,
     server_fields=("first_ms",),
+    later_fields={"imported": 9},
 )
 def create(context: Context, request: CreateTimer) -> TimerView:
     """Create an unnamed timer in a run.
@@ -188,7 +191,8 @@ def create(context: Context, request: CreateTimer) -> TimerView:
     `timeZone`, an IANA name that defaults to UTC. Each firing has its own token and is acknowledged separately.
     `missed` decides what happens to missed times. With SKIP, the default, the timer pauses until its firing is
     acknowledged, and resumes at the first time after that. With CATCH_UP, every time fires, however late, until 100
-    firings are unacknowledged.
+    firings are unacknowledged. A step of `cron` must not exceed its field, unless `imported` marks a timer of an
+    export.
     """
     return _arm(context, request, None)
 
@@ -241,7 +245,7 @@ def _require_same(timer: Timer, asked: Recurrence | None) -> None:
     errors=(*ERRORS, CONFLICT),
     events=(*EVENTS, "timer.changed"),
     server_fields=("first_ms",),
-    later_fields={"update": 3},
+    later_fields={"update": 3, "imported": 9},
 )
 def declare(context: Context, request: DeclareTimer) -> TimerView:
     """Get a timer of a run by name, or create it.
@@ -262,12 +266,14 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
         raise ApiError(CONFLICT, f"{failed}: it has already fired; use another name")
     if requested is None and context.rows(FIRINGS).count(timers.OF_TIMER, timer.id):
         raise ApiError(CONFLICT, f"{failed} to fire only once: acknowledge its firings or cancel it first")
+    recurrence.check_steps(context, request.cron, timer.recurrence, request.imported)
     return timer_view(context, timers.change(context, timer, requested, _fire_at(context, request, requested)))
 
 
 def _arm(context: Context, request: CreateTimer, name: str | None) -> TimerView:
     run = runs.require_active(context, request.scope_id)
     requested = _recurrence(request)
+    recurrence.check_steps(context, request.cron, None, request.imported)
     timer = timers.arm(context, run, name, _fire_at(context, request, requested), requested)
     context.mark_created()
     return timer_view(context, timer)

@@ -12,10 +12,12 @@ request that creates the timer, and each later one as the leader (`cron_scheduli
 An abandoned timer therefore pauses, and adds no firings to the log until one is acked or expires.
 """
 
+import re
 from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta
 
+from runstate_statemachine.core.context import View
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import TIME_MS_MAX, Record
 
@@ -25,11 +27,13 @@ SECONDS_MAX = 3_650 * 86_400  # ten years
 CATCH_UP_MAX = 100  # unacked firings per timer
 CRON_MAX = 256
 ZONE_DEFAULT = "UTC"
+_CRON_FIELDS = {"minutes": 60, "hours": 24, "days": 31, "months": 12, "weekdays": 7}
 
 EverySeconds: TypeAlias = Annotated[int, Meta(ge=1, le=SECONDS_MAX)]
 Cron: TypeAlias = Annotated[str, Meta(min_length=1, max_length=CRON_MAX)]
 TimeZone: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64)]
 WallMs: TypeAlias = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]  # a wall time that a node computes
+OffsetMs: TypeAlias = Annotated[int, Meta(gt=-86_400_000, lt=86_400_000)]  # of a time zone, from UTC
 Missed: TypeAlias = Literal["SKIP", "CATCH_UP"]
 
 
@@ -64,6 +68,23 @@ def from_request(
     if every_seconds is not None:
         raise ApiError(VALIDATION_FAILED, "cron: cannot be combined with everySeconds")
     return Recurrence(None, cron, time_zone or ZONE_DEFAULT, missed or SKIP)
+
+
+def describe_long_step(cron: str) -> str | None:
+    """Describe a step that exceeds its field, if there is one. For example, `*/90` minutes fires hourly."""
+    for field, (unit, count) in zip(cron.split(), _CRON_FIELDS.items(), strict=False):
+        if any(int(step) > count for step in re.findall(r"/([0-9]+)", field)):
+            return f"{field!r} counts only up to {count} {unit} and starts again"
+    return None
+
+
+def check_steps(view: View, cron: str | None, stored: Recurrence | None, imported: bool) -> None:
+    """Raise VALIDATION_FAILED if a step exceeds its field, unless the timer had this expression before."""
+    if view.feature_level < 9 or cron is None or imported or (stored is not None and stored.cron == cron):
+        return
+    if (cause := describe_long_step(cron)) is not None:
+        remedy = "for a fixed interval, use everySeconds, or `every` in a queue's schedule"
+        raise ApiError(VALIDATION_FAILED, f"cron: {cause}, so it would fire more often than its step says; {remedy}")
 
 
 def facts(recurrence: Recurrence | None) -> dict[str, Any]:

@@ -15,7 +15,14 @@ from runstate_statemachine.primitives.tasks.options import TaskOptions
 from runstate_statemachine.primitives.tasks.submission import NewRunTask, check_options
 from runstate_statemachine.primitives.timers import recurrence, scheduled_tasks
 from runstate_statemachine.primitives.timers import state as timers
-from runstate_statemachine.primitives.timers.recurrence import Cron, EverySeconds, Recurrence, TimeZone, WallMs
+from runstate_statemachine.primitives.timers.recurrence import (
+    Cron,
+    EverySeconds,
+    OffsetMs,
+    Recurrence,
+    TimeZone,
+    WallMs,
+)
 from runstate_statemachine.primitives.timers.scheduled_tasks import ScheduledTask
 from runstate_statemachine.primitives.timers.state import SCHEDULES_IN_QUEUE, SCHEDULES_IN_SPACE, TIMERS, Timer
 from runstate_statemachine.runs import state as runs
@@ -62,7 +69,9 @@ class DeclareSchedule(TaskOptions, frozen=True):
     ttl_ms: TtlMs | None = None
     at: Time | None = None
     last_task_key: Key | None = None
+    imported: bool = False
     first_ms: WallMs = 0
+    offset_ms: OffsetMs | UnsetType = UNSET
 
 
 class ListSchedules(Request, frozen=True):
@@ -163,29 +172,35 @@ def _look_up(view: View, request: DeclareSchedule) -> ScheduleView | None:
     statuses=(200, 201),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("timer.created", "timer.changed", *timers.SCHEDULE_EVENTS),
-    server_fields=("first_ms",),
+    server_fields=("first_ms", "offset_ms"),
     since=3,
+    later_fields={"imported": 9, "offset_ms": 9},
 )
 def declare(context: Context, request: DeclareSchedule) -> ScheduleView:
     """Create or update the schedule with this name in a run and a queue.
 
     At each time of `cron` or `everySeconds`, the cluster submits a task with the given fields. `input` defaults to the
-    scheduled time. A time is skipped while the previous task is unfinished. A submission that is rejected, for example
-    by a full queue, is tried again every minute. An update that keeps the recurrence also keeps the next time.
+    scheduled time in `timeZone`. A time is skipped while the previous task is unfinished. A submission that is
+    rejected, for example by a full queue, is tried again every minute. An update that keeps the recurrence also keeps
+    the next time.
 
-    `at` overrides the first time of a new recurrence. `lastTaskKey` gives a new schedule its previous task.
+    `at` overrides the first time of a new recurrence. `lastTaskKey` gives a new schedule its previous task. A step of a
+    new `cron` must not exceed its field, unless `imported` marks a schedule of an export.
     """
     timer = _find(context, request)
     asked, task = _requested(context, request, timer)
+    recurrence.check_steps(context, request.cron, None if timer is None else timer.recurrence, request.imported)
     first_ms = request.first_ms if asked.every_seconds is None else context.wall_now_ms + asked.every_seconds * 1000
     if request.at is not None:
         first_ms = time_ms(request.at)
+    # A time whose submission was rejected still gets its task.
+    keeps_time = timer is not None and (asked == timer.recurrence or task.error_code)
+    if not keeps_time:
+        task = replace(task, offset_ms=request.offset_ms)
     if timer is None:
         context.mark_created()
         timer = timers.arm(context, runs.find(context, request.scope_id), request.name, first_ms, asked, task)
     else:
-        # A time whose submission was rejected still gets its task.
-        keeps_time = asked == timer.recurrence or task.error_code
         timer = timers.change(context, replace(timer, task=task), asked, None if keeps_time else first_ms)
     return schedule_view(context, timer)
 

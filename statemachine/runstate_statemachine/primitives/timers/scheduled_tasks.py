@@ -1,12 +1,13 @@
 """The task that a timer submits when it is a queue's schedule.
 
-The task's key contains the scheduled time, so no time is submitted twice, even by a schedule that was created again.
+The task's key contains the scheduled time in UTC, so no time is submitted twice, even by a schedule that was created
+again in another time zone.
 """
 
 from hashlib import blake2b
 
 import msgspec
-from msgspec import UNSET, Raw
+from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
@@ -29,6 +30,7 @@ class ScheduledTask(Record, frozen=True):
         last_key: The key of the last task, which a retry of that task keeps.
         error_code: Why the submission for the current time was rejected, or "".
         retry_at_ms: The wall time at which that submission is tried again.
+        offset_ms: The UTC offset of the schedule's time zone at the current time, unless it is zero.
     """
 
     mailbox_id: str
@@ -37,6 +39,7 @@ class ScheduledTask(Record, frozen=True):
     last_key: str = ""
     error_code: str = ""
     retry_at_ms: int = 0
+    offset_ms: int | UnsetType = UNSET
 
     @property
     def new_task(self) -> NewRunTask:
@@ -57,9 +60,10 @@ def last_id(view: View, scope_id: str, scheduled: ScheduledTask) -> str | None:
 
 def submit(scope_id: str, scheduled: ScheduledTask, context: Context, at_ms: int) -> Message:
     """Submit the task for a scheduled time to an active run. Raises the errors of `tasks.submit`."""
-    new, time = scheduled.new_task, time_text(at_ms)
-    new = replace(new, task_key=new.task_key + time)
+    new = scheduled.new_task
+    new = replace(new, task_key=new.task_key + time_text(at_ms))
     if new.input is UNSET:
+        time = _local_text(at_ms, scheduled.offset_ms or 0)
         new = replace(new, input=Raw(f'"{time}"'), label=new.label or time)
     if (existing := context.rows(MESSAGES).find(BY_KEY, (scope_id, new.task_key))) is not None:
         return existing
@@ -67,3 +71,13 @@ def submit(scope_id: str, scheduled: ScheduledTask, context: Context, at_ms: int
         raise full
     run, queue = context.rows(RUNS)[scope_id], context.rows(QUEUES)[scheduled.mailbox_id]
     return submission.submit(context, run, queue, new)
+
+
+def _local_text(at_ms: int, offset_ms: int) -> str:
+    """Format a time as RFC 3339, whose offsets have whole minutes."""
+    minutes = offset_ms // 60_000
+    local = time_text(at_ms + minutes * 60_000)
+    if not minutes:
+        return local
+    sign = "+" if minutes > 0 else "-"
+    return f"{local.removesuffix('Z')}{sign}{abs(minutes) // 60:02d}:{abs(minutes) % 60:02d}"

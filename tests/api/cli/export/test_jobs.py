@@ -151,6 +151,16 @@ async def test_schedules_keep_their_inputs_times_and_unfinished_jobs(api, move):
 
 
 @served
+async def test_a_stored_cron_step_beyond_its_field_survives(api, move):
+    where = await locate(api)
+    schedule = where | {"name": "sync", "cron": "*/90 * * * *"}
+    await post(api, "/schedules", schedule, imported=True)
+    await post(api, "/timers", scopeId=where["scopeId"], cron="*/90 * * * *", imported=True)
+    await move(api)
+    assert (await post(api, "/schedules", schedule | await locate(api))).status == 200
+
+
+@served
 async def test_a_cancelled_task_can_be_retried_only_with_its_input(api, move):
     where = await locate(api)
     for key in ("kept", "discarded"):

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
-from runstate import ConfigError, context, use
+from runstate import ConfigError, ValidationError, context, use
 from runstate.verbs.queues import schedules
 from tests.sdk.support.workers import serving
 
@@ -68,15 +68,23 @@ def test_rejects_invalid_recurrence(client, options, message):
         client.queue("digest").schedule("nightly", **options)
 
 
-@pytest.mark.parametrize(
-    ("cron", "warns"),
-    [("*/90 * * * *", True), ("0 */36 * * *", True), ("*/60 */24 * * *", False), ("*/45 * * * *", False)],
-)
-def test_warns_of_a_step_beyond_its_field(client, name, caplog, cron, warns):
+def test_refuses_a_step_beyond_its_field(client, name):
     queue = client.queue(name)
-    queue.schedule("sync", cron=cron)
-    assert queue.unschedule("sync")
-    assert ("pass every=" in caplog.text) == warns
+    with pytest.raises(ValidationError, match="`every`"):
+        queue.schedule("sync", cron="*/90 * * * *")
+    assert not queue.unschedule("sync")
+
+
+def test_handler_gets_the_time_in_the_zone_of_the_schedule(client, name, memory_server):
+    @client.queue(name)
+    def digest(scheduled: datetime) -> str:
+        return f"{scheduled:%H:%M%z}"
+
+    digest.schedule("nightly", cron="0 3 * * *", time_zone="Asia/Tokyo")
+    job = fire(client, memory_server, digest, 86_400)
+    digest.unschedule("nightly")
+    with serving(client):
+        assert job.result(HANG_SECONDS) == "03:00+0900"
 
 
 @pytest.mark.parametrize(("zone", "text"), [(ZoneInfo("Asia/Tokyo"), "Asia/Tokyo"), (timezone(timedelta(0)), "UTC")])

@@ -139,3 +139,16 @@ def test_cancelled_timer_is_not_scheduled(driver: Driver, run: str) -> None:
     driver.do("timers.cancel", timer_id=timer)
     assert asked(driver) == []
     assert tell(driver, timer, WALL_START_MS + MINUTE_MS, WALL_START_MS + 2 * MINUTE_MS)["state"] == "CANCELLED"
+
+
+def test_step_beyond_its_field_that_an_earlier_level_stored_keeps_working() -> None:
+    driver = Driver(feature_level=8)
+    timer = {"scope_id": driver.do("scopes.create")["id"], "name": "n", "cron": "*/90 * * * *"}
+    timer["first_ms"] = WALL_START_MS + MINUTE_MS
+    schedule = timer | {"mailbox_id": driver.do("mailboxes.create", name="q")["id"]}
+    assert driver.do("timers.declare", **timer).status == driver.do("schedules.declare", **schedule).status == 201
+    driver.raise_feature_level(9)
+    assert driver.do("timers.declare", **timer, missed="CATCH_UP", update=True).status == 200
+    assert driver.do("schedules.declare", **schedule, ttl_ms=1).status == 200
+    driver.apply(advance_ms=MINUTE_MS)
+    assert len(asked(driver)) == 2

@@ -4,14 +4,10 @@ import { type Abortable, checkName, checkOptions, show } from '../../arguments.j
 import { type Duration, durationMs } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
 import { writePrepared } from '../../operations/durable/engine/stored-values.js';
-import type { Space } from '../../session/space.js';
 import { currentRun } from '../current-run.js';
 import type { Address } from '../jobs.js';
 import type { Run } from '../runs.js';
 import type { JobSettings } from './options.js';
-
-/** The number of values of each field of a cron expression. */
-const FIELD_RANGES = { minutes: 60, hours: 24, days: 31, months: 12, weekdays: 7 };
 
 /** Pass either `cron` or `every`. */
 export interface ScheduleOptions<I = unknown> extends Abortable {
@@ -21,7 +17,7 @@ export interface ScheduleOptions<I = unknown> extends Abortable {
   every?: Duration | undefined;
   /** The time zone for `cron`, such as `'Europe/Berlin'`. Defaults to UTC. */
   timeZone?: string | undefined;
-  /** The input of every job, which may be `null`. Defaults to the scheduled time, as an RFC 3339 string. */
+  /** The input of every job, which may be `null`. Defaults to the time in `timeZone`, as an RFC 3339 string. */
   input?: I | undefined;
 }
 
@@ -44,20 +40,6 @@ export async function schedule(queue: Source, name: string, options: ScheduleOpt
   await queue.submitting(signal, ({ scopeId, mailboxId, requirements, useRun }) =>
     space.call('POST /schedules', { body: { ...fields, scopeId, mailboxId, requirements, useRun }, signal }),
   );
-  warnIfStepIsTooLong(space, name, fields.cron);
-}
-
-/** A step starts again in each hour, day, month, year or week, so one of 90 minutes fires hourly. */
-function warnIfStepIsTooLong({ session }: Space, name: string, cron = ''): void {
-  const fields = cron.trim().split(/\s+/);
-  for (const [index, [unit, count]] of Object.entries(FIELD_RANGES).entries()) {
-    const field = fields[index] ?? '';
-    if (![...field.matchAll(/\/(\d+)/g)].some(([, step]) => Number(step) > count)) continue;
-    session.warnOnce(
-      `schedule '${name}': '${field}' in cron '${cron}' counts only up to ${count} ${unit} and starts again, so it ` +
-        'fires more often than its step says. For a fixed interval, pass every instead.',
-    );
-  }
 }
 
 export async function unschedule(queue: Source, name: string, options: Abortable): Promise<boolean> {
