@@ -13,6 +13,7 @@ from runstate_cluster.backup.format import BackupError
 
 # For the command to take one part, or to exit. It is below the scheduler's timeout, so that the error names the filter.
 TIMEOUT_S = 20.0
+_EXIT_POLL_MS = 50  # how often a blocked write checks whether the command has exited
 
 
 class BackupFilter:
@@ -24,15 +25,18 @@ class BackupFilter:
     def __init__(self, command: str, output: BinaryIO) -> None:
         arguments = shlex.split(command)
         self._output = output
+        # A write succeeds once the pipe has taken it. Only our copy of the reading end shows what the command has left.
+        reading, writing = os.pipe()
+        self._unread = os.fdopen(reading, "rb", buffering=0)
+        self._input = os.fdopen(writing, "wb", buffering=0)
         try:
             # With a process group of its own, `close` also ends the children of a script.
-            self._process = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=output, process_group=0)
+            self._process = subprocess.Popen(arguments, stdin=self._unread, stdout=output, process_group=0)
         except OSError as error:
+            self._close_pipe()
             raise BackupError(
                 f"backup_filter cannot start {arguments[0]!r}: {error.strerror}; install it, or give its full path"
             ) from None
-        assert self._process.stdin is not None
-        self._input = self._process.stdin
         os.set_blocking(self._input.fileno(), False)
 
     def write(self, part: bytes) -> None:
@@ -42,19 +46,20 @@ class BackupFilter:
         writable.register(self._input, select.POLLOUT)
         rest = memoryview(part)
         while rest:
-            if not writable.poll(max(0.0, deadline - time.monotonic()) * 1000):
-                raise _stalled()
-            try:
-                written = os.write(self._input.fileno(), rest)
-            except BrokenPipeError:
+            if writable.poll(_EXIT_POLL_MS):
+                rest = rest[os.write(self._input.fileno(), rest) :]
+            elif self._process.poll() is not None:
                 self._wait_for_success()
-                raise BackupError("backup_filter exited before it had read the whole backup") from None
-            rest = rest[written:]
+                raise _left_unread()
+            elif time.monotonic() > deadline:
+                raise _stalled()
 
     def finish(self) -> None:
         """End the command's input, and wait until it has written all its output."""
         self._input.close()
         self._wait_for_success()
+        if self._unread.read(1):
+            raise _left_unread()
         if not os.fstat(self._output.fileno()).st_size:
             raise BackupError("backup_filter wrote nothing; it must write the backup to its standard output")
 
@@ -63,8 +68,12 @@ class BackupFilter:
         if self._process.returncode is None:  # its ID cannot have been reused, because it has not been reaped
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
-        self._input.close()
+        self._close_pipe()
         self._process.wait()
+
+    def _close_pipe(self) -> None:
+        self._input.close()
+        self._unread.close()
 
     def _wait_for_success(self) -> None:
         try:
@@ -75,6 +84,10 @@ class BackupFilter:
             raise BackupError(
                 f"backup_filter exited with status {status}; see its messages on the node's standard error"
             )
+
+
+def _left_unread() -> BackupError:
+    return BackupError("backup_filter exited before it had read the whole backup")
 
 
 def _stalled() -> BackupError:

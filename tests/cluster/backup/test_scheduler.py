@@ -168,6 +168,14 @@ def test_failed_filter_displaces_no_backup(tmp_path, command, said):
     assert list(tmp_path.iterdir()) == before
 
 
+@pytest.mark.parametrize("command", ["no-such-program | base64; echo header", "dd bs=1 count=20"])
+def test_small_backup_that_the_filter_has_not_read_is_not_stored(tmp_path, command):
+    """The backup fits into the pipe, so every write succeeds."""
+    with pytest.raises(BackupError, match="before it had read the whole backup"):
+        Node(tmp_path, backup_filter=f"sh -c '{command}'").look()
+    assert list(tmp_path.iterdir()) == []
+
+
 @pytest.mark.parametrize("reads", ["true", "cat"], ids=["before reading", "before exiting"])
 def test_stalled_filter_is_killed_with_its_children(tmp_path, monkeypatch, reads):
     child_file = tmp_path / "child"

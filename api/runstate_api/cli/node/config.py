@@ -6,6 +6,8 @@ The command reads the same files as a starting node and changes nothing. It prin
 import argparse
 import json
 import os
+import shlex
+import shutil
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -67,6 +69,8 @@ def find_problems(config: NodeConfig) -> Iterator[str]:
         except (KeyFileError, CertificateError) as error:
             yield str(error)
     yield from _check_data_directory(config.data)
+    if config.backup_filter is not None and shutil.which(program := shlex.split(config.backup_filter)[0]) is None:
+        yield f"backup_filter: the program {program!r} was not found; install it, or give its full path"
 
 
 def _check_data_directory(path: Path) -> Iterator[str]:

@@ -56,6 +56,13 @@ def test_validates_key_and_certificate_files(file: str, tmp_path: Path, capsys: 
     assert f"\n  failed to load the CA certificate {tmp_path / 'ca'}: " in told
 
 
+def test_backup_filter_must_be_installed(file: str, capsys: pytest.CaptureFixture[str]) -> None:
+    check = ["config", "check", "--config", file, "--backup-directory", ".", "--backup-filter"]
+    assert main([*check, "cat -u"]) == 0
+    assert main([*check, "no-such-age -R recipients"]) == EXIT_USAGE
+    assert "backup_filter: the program 'no-such-age' was not found" in capsys.readouterr().err
+
+
 def test_reports_every_invalid_option(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = ["--heartbeat-ms", "0", "--disk-stop-mib", "0", "--id", "n 2"]
     assert main(["config", "check", "--config", file, *wrong]) == EXIT_USAGE
