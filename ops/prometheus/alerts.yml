@@ -134,13 +134,16 @@ groups:
         annotations:
           summary: "the peer certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
       - alert: RunstateBackupOld
+        # The value is 0 if there is no backup.
         expr: |
-          time() - max by (job, namespace, app_kubernetes_io_instance) (runstate_raft_backup_seconds)
+          time() - max by (job, namespace, app_kubernetes_io_instance) (runstate_raft_backup_seconds > 0)
             > 2 * max by (job, namespace, app_kubernetes_io_instance) (runstate_raft_backup_every_seconds > 0)
+            or max by (job, namespace, app_kubernetes_io_instance) (runstate_raft_backup_seconds) == 0
+              and max by (job, namespace, app_kubernetes_io_instance) (runstate_raft_backup_every_seconds > 0)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the last backup of {{ or $labels.app_kubernetes_io_instance $labels.job }} is {{ $value | humanizeDuration }} old"
+          summary: "{{ if $value }}the last backup of {{ or $labels.app_kubernetes_io_instance $labels.job }} is {{ $value | humanizeDuration }} old{{ else }}{{ or $labels.app_kubernetes_io_instance $labels.job }} has no backup{{ end }}"
       - alert: RunstateHttpsCertificateEnds
         expr: runstate_https_certificate_expires_seconds - time() < 30 * 86400
         labels: {severity: warning}
@@ -186,7 +189,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value }} jobs of {{ or $labels.queue "a queue" }} wait for {{ if $labels.build }}build {{ $labels.build }}{{ else }}another build{{ end }}'
-          description: 'The deployed code cannot replay them. {{ if $labels.build }}Start the image or commit of that build with RUNSTATE_BUILD={{ $labels.build }} RUNSTATE_LEFTOVERS=1.{{ else }}`runstate queues` says what to start.{{ end }}'
+          description: >-
+            The deployed code cannot replay them. {{ if $labels.build }}Start the image or commit of that build with
+            RUNSTATE_BUILD='{{ reReplaceAll "'" "'\\''" $labels.build }}' RUNSTATE_LEFTOVERS=1.{{ else }}`runstate queues`
+            says what to start.{{ end }}
       - alert: RunstateQueueStuck
         expr: runstate_queue_oldest_seconds > 900
         for: 5m

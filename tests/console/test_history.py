@@ -3,6 +3,7 @@
 import json
 import re
 import secrets
+import shlex
 
 import pytest
 from playwright.sync_api import expect
@@ -343,6 +344,15 @@ def test_an_agent_cannot_reverse_the_direction_of_text(console, job):
     job.append("step", name="refund \u202e004$")
     console.open("tasks", job.id)
     expect(rows(console)).to_contain_text([r"refund \u202e004$"])
+
+
+def test_a_backtick_in_a_name_stays_in_its_command(console, job):
+    build = "Ann's `77"
+    job.append("step")
+    job.settle("nack", retry=False, error="DivergedError", decline={"build": "new`", "recordedBy": [build]})
+    console.open("tasks", job.id)
+    command = console.main.locator("code", has_text="RUNSTATE_BUILD")
+    expect(command).to_have_text(f"RUNSTATE_BUILD={shlex.quote(build)} RUNSTATE_LEFTOVERS=1")
 
 
 def test_a_declined_job_and_its_queue_name_the_build_to_start(console, job):

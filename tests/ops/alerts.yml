@@ -253,6 +253,19 @@ tests:
           - exp_labels: {job: runstate, severity: warning}
             exp_annotations: {summary: "the last backup of runstate is 2h 20m 0s old"}
 
+  - name: a cluster that has never stored a backup is not given an age
+    interval: 1m
+    input_series:
+      - {series: 'runstate_raft_backup_seconds{job="runstate", instance="a"}', values: "0x20"}
+      - {series: 'runstate_raft_backup_every_seconds{job="runstate", instance="a"}', values: "3600x20"}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RunstateBackupOld}
+      - eval_time: 15m
+        alertname: RunstateBackupOld
+        exp_alerts:
+          - exp_labels: {job: runstate, severity: warning}
+            exp_annotations: {summary: "runstate has no backup"}
+
   - name: scheduled actions must be overdue on every node, because one node may be lagging or partitioned
     interval: 1m
     input_series:
@@ -388,7 +401,20 @@ tests:
           - exp_labels: {job: runstate, queue: refunds, build: 3f2a, severity: warning}
             exp_annotations:
               summary: "4 jobs of refunds wait for build 3f2a"
-              description: "The deployed code cannot replay them. Start the image or commit of that build with RUNSTATE_BUILD=3f2a RUNSTATE_LEFTOVERS=1."
+              description: "The deployed code cannot replay them. Start the image or commit of that build with RUNSTATE_BUILD='3f2a' RUNSTATE_LEFTOVERS=1."
+
+  - name: a build's name is quoted for the shell
+    interval: 1m
+    input_series:
+      - {series: "runstate_queue_declined{job=\"runstate\", queue=\"refunds\", build=\"1.4 (Ann's; `77`)\"}", values: "4x30"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RunstateJobsDeclined
+        exp_alerts:
+          - exp_labels: {job: runstate, queue: refunds, build: "1.4 (Ann's; `77`)", severity: warning}
+            exp_annotations:
+              summary: "4 jobs of refunds wait for build 1.4 (Ann's; `77`)"
+              description: "The deployed code cannot replay them. Start the image or commit of that build with RUNSTATE_BUILD='1.4 (Ann'\\''s; `77`)' RUNSTATE_LEFTOVERS=1."
 
   - name: a space that is purged for low memory reports its retention until the purge ends
     interval: 1m

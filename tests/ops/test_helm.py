@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,6 +16,7 @@ import yaml
 
 from chaos.harness.cluster import SMALL_DISK
 from chaos.harness.http import call
+from tests.integration.support.doc_examples import sections
 from tests.ops.pods import DOMAIN, NAMES, OPERATOR_KEY, Pods, Spec, environ_of
 
 CHART = Path(__file__).resolve().parents[2] / "ops" / "helm"
@@ -118,6 +120,26 @@ def test_manifests_match_the_kubernetes_schemas(values: dict[str, Any], count: i
 def test_invalid_values_are_rejected(values: dict[str, Any]) -> None:
     with pytest.raises(helm.HelmError, match="don't meet the specifications"):
         rendered(values)
+
+
+def test_the_notes_quote_the_file_to_restore() -> None:
+    file = "/var/lib/runstate/Ann's copy"
+    with helm.Chart.load(str(CHART)) as chart:
+        files = chart.render({"restore": {"file": file}}, name="runstate", namespace="prod", is_install=True)
+    (notes,) = (text for name, text in files.items() if name.endswith("NOTES.txt"))
+    upload, rename = (shlex.split(line) for line in notes.splitlines() if "-c restore" in line)
+    assert (upload[-4], rename[-2:]) == (file, [f"{file}.part", file])
+
+
+def test_documented_values_give_the_node_a_filter_and_a_backup_volume() -> None:
+    page = (CHART.parent / "docs/reference/deployment.md").read_text()
+    dockerfile, values = dict(sections(page))["Encrypted backups"]
+    manifests = rendered(yaml.safe_load(values.text))
+    kubernetes_validate.validate(manifests["StatefulSet/runstate"], KUBERNETES[-1], strict=True)
+    (node,) = node_pod(manifests)["containers"]
+    environ = environ_of(node, "runstate-0")
+    assert environ["RUNSTATE_NODE_BACKUP_DIRECTORY"] in [mount["mountPath"] for mount in node["volumeMounts"]]
+    assert f"recipients {environ['RUNSTATE_NODE_BACKUP_FILTER'].split()[-1]}\n" in dockerfile.text
 
 
 def test_options_reach_the_node_unchanged() -> None:

@@ -11,6 +11,7 @@ An existing WAL is never replaced.
 import asyncio
 import logging
 import secrets
+import shlex
 import ssl
 import time
 from collections.abc import Mapping
@@ -305,7 +306,7 @@ def _adopt_genesis(
     if config.id not in members.addresses:
         raise ValueError(
             f"{config.id} is not among its members ({', '.join(members.addresses)}): run `runstate member add "
-            f"{config.id} {config.peers[config.id]}`"
+            f"{config.id} {shlex.quote(config.peers[config.id])}`"
         )
     if any(not address and name not in config.peers for name, address in members.addresses.items()):
         raise ValueError(f"it lists {', '.join(members.addresses)}, but `peers` lists {', '.join(config.peers)}")

@@ -7,6 +7,7 @@ cluster's secrets never reach another cluster.
 
 import argparse
 import os
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -80,7 +81,8 @@ def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = 
     path = Path(arguments.data or DEFAULT_DIRECTORY) / NAME
     file = _read(path)
     if arguments.data and not file and not arguments.endpoints:
-        raise CommandError(f"{path} does not exist; run `runstate up --data {arguments.data}` to create it", EXIT_USAGE)
+        command = shlex.join(["runstate", "up", "--data", str(arguments.data)])
+        raise CommandError(f"{path} does not exist; run `{command}` to create it", EXIT_USAGE)
 
     sources = [flags, file, environ] if arguments.data else [flags, environ, file]
     source = next((source for source in sources if _endpoints(source)), None)

@@ -175,7 +175,7 @@ def _check_wals(local: LocalCluster) -> None:
         left = [member for member in local.members if member.id not in lost]
         remedy = ", or delete the directory to start from scratch"
         if left:
-            config = left[0].config_path
+            config = shlex.quote(str(left[0].config_path))
             remedy = (
                 f". If they are permanently lost, run `runstate recover --config {config}` to recover from {left[0].id}"
             )

@@ -26,8 +26,11 @@ export function to(...parts) {
 export const link = (href, text, cls = '') => h`<a href="${href}" class="${cls}">${text}</a>`;
 export const id = (text) => h`<span class="id">${text}</span>`;
 export const mut = (text) => h`<span class="mut">${text}</span>`;
-/** A message of the server, in which commands are between backticks. */
-export const withCode = (text) => text.split('`').map((part, i) => (i % 2 ? h`<code>${part}</code>` : part));
+/** A quoted name, or a command between backticks. A backtick within quotes belongs to a name. */
+const NAME_OR_COMMAND = /((?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|`(?:'[^']*'|"[^"]*"|[^`'"])*`)/;
+/** A message of the server, with its commands as code. */
+export const withCode = (text) =>
+  text.split(NAME_OR_COMMAND).map((part, i) => (i % 2 && part[0] === '`' ? h`<code>${part.slice(1, -1)}</code>` : part));
 /** A run's tags, each as a link to the runs that have it. */
 export const tagLinks = (tags) =>
   Object.entries(tags).map((tag) => h`${link(to('runs', { tag: tag.join('=') }), tag.join('='), 'tag')} `);
