@@ -33,7 +33,10 @@ def register(commands: Commands) -> None:
             name = "mcp_" + flag[2:].replace("-", "_")
             command.add_argument(flag, dest=name, metavar=metavar, default=argparse.SUPPRESS, help=text)
     serve.add_argument(
-        "--per-repository", action="store_true", help="share jobs, results and messages only within this repository"
+        "--per-repository",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="share jobs, results and messages only within this repository (default: yes)",
     )
     serve.add_argument(
         "--lease",

@@ -73,7 +73,7 @@ class HeldDelivery(Held):
 
 @dataclass(frozen=True)
 class Runs:
-    """The run for an agent's locks, and the run for everything else. They differ only with `--per-repository`."""
+    """The run for an agent's locks, and the run for everything else. `--no-per-repository` makes them one."""
 
     locks: ScopeHandle
     work: ScopeHandle

@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import importlib.util
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -42,7 +43,10 @@ def parser() -> argparse.ArgumentParser:
             name = "mcp_" + flag[2:].replace("-", "_")
             command.add_argument(flag, dest=name, metavar=metavar, default=argparse.SUPPRESS, help=text)
     serve.add_argument(
-        "--per-repository", action="store_true", help="share jobs, results and messages only within this repository"
+        "--per-repository",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="share jobs, results and messages only within this repository (default: yes)",
     )
     serve.add_argument(
         "--lease",
@@ -75,9 +79,10 @@ def _serve(settings: Settings) -> int:
         if (error.name or "").partition(".")[0] not in ("mcp", "pydantic"):
             raise
         project = "." if importlib.util.find_spec("runstate_api") else "./sdk"
+        python = shlex.quote(sys.executable)
         return _fail(
             f"the MCP server needs version 2 of the Python package mcp ({error}). Install the `mcp` extra from a clone "
-            f"of the runstate repository:\n  with pip: {sys.executable} -m pip install '{project}[mcp]'\n"
+            f"of the runstate repository:\n  with pip: {python} -m pip install '{project}[mcp]'\n"
             f"  with uv:  uv {'tool install' if project == '.' else 'add'} '{project}[mcp]'",
             EXIT_FAILED,
         )
@@ -113,6 +118,7 @@ def _settings(arguments: argparse.Namespace) -> Settings:
     if idle < 1:
         raise ConfigError(f"--idle: must be at least 1s, not {arguments.idle}")
     agent = given["agent"] or os.environ.get("RUNSTATE_AGENT", "").strip()
+    needs_repository = arguments.per_repository and "paths" not in arguments  # a check reads only locks
     return Settings(
         env_file=env_file,
         run=given["run"] and check_name(given["run"], "--run"),
@@ -120,7 +126,7 @@ def _settings(arguments: argparse.Namespace) -> Settings:
         root=root,
         lease_seconds=None if lease is None else round(lease),
         idle_seconds=idle,
-        repository=repository_name(root or Path.cwd()) if arguments.per_repository else None,
+        repository=repository_name(root or Path.cwd()) if needs_repository else None,
     )
 
 

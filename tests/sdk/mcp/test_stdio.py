@@ -132,7 +132,7 @@ async def test_the_documented_hook_stops_a_commit_unless_it_is_the_holders(proje
         (project / "src/x.py").write_text(text)
         git(project, "commit", "-am", text)
 
-    async with started(project, *MODULE, "--per-repository") as first:
+    async with started(project, *MODULE) as first:
         await hold_a_lock_and_a_task(first)
         commit("this process is the holder's client")
         async with started(project, *MODULE):
