@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 from runstate._operations.lookup import Key, ResourceRef, parse_key
+from runstate._operations.named_runs import join_run
 from runstate._operations.purges import purge_ended, purge_run
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import Moment, to_rfc3339
@@ -115,10 +116,7 @@ async def _create(
 
 
 async def _join(space: Space, name: str, deadline: Moment | None) -> str:
-    reply = await space.request(
-        "PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=to_rfc3339(deadline, "deadline"))
-    )
-    return str(reply.body["id"])
+    return str((await join_run(space, name, to_rfc3339(deadline, "deadline")))["id"])
 
 
 async def _request_status(space: Space, method: str, path: str) -> ScopeStatus:

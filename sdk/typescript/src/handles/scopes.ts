@@ -3,6 +3,7 @@
 import { checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
+import { joinRun } from '../operations/named-runs.js';
 import { purgeEnded, type PurgeOptions, purgeRun } from '../operations/purges.js';
 import { childFields, type ChildIdentity } from '../operations/runs.js';
 import type { Space } from '../session/space.js';
@@ -47,8 +48,8 @@ export class ScopesAPI {
 
   /** Returns the active run with this name, creating it if there is none. `deadline` applies only to a new run. */
   async join(name: string, options: Pick<ScopeOptions, 'deadline'> = {}): Promise<ScopeHandle> {
-    const body = { deadline: timestamp(checkOptions(options, ['deadline'], 'scopes.join').deadline, 'deadline') };
-    return new ScopeHandle(this.#space, (await this.#space.call('PUT /runs/{name}', { params: { name }, body })).id);
+    const deadline = timestamp(checkOptions(options, ['deadline'], 'scopes.join').deadline, 'deadline');
+    return new ScopeHandle(this.#space, (await joinRun(this.#space, name, deadline)).id);
   }
 
   /** Permanently deletes the runs that ended at least `olderThan` ago, by default all, with their results. */
