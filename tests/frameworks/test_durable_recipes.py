@@ -12,6 +12,12 @@ from tests.frameworks import mcp_server
 AGENTS, PYDANTIC = "OpenAI Agents SDK", "pydantic-ai"
 
 
+def approve(job):
+    eventually(lambda: job.status().state in ("delayed", "failed"), within_seconds=60, what="the wait")
+    if job.status().state == "delayed":
+        job.send("approval", True)
+
+
 @pytest.fixture
 def resume(loop, monkeypatch):
     """Return a function that runs a handler, then a wait, and returns the result on a worker that checks it."""
@@ -29,10 +35,7 @@ def resume(loop, monkeypatch):
         try:
             for input in inputs:
                 job = await queue.asend(input)
-                await asyncio.to_thread(
-                    eventually, lambda job=job: job.status().state == "delayed", within_seconds=60, what="the wait"
-                )
-                await job.asend("approval", True)
+                await asyncio.to_thread(approve, job)
                 results.append(await job.aresult(60))
         finally:
             stop.set()
@@ -56,12 +59,13 @@ def test_an_mcp_tool_acts_once(load, resume, issues, provider, framework, title)
     assert ("opened" in result, issues(), len(provider.requests)) == (True, 1, 2)
 
 
-def test_an_mcp_tool_without_the_recipe_is_reported(load, resume, issues, warns, caplog):
+def test_an_mcp_tool_without_the_recipe_fails_its_job(load, resume, issues, warns):
     recipe = load(PYDANTIC, "MCP in pydantic-ai")
     recipe.call_tool = None
     warns.append("tool 'create_issue' is not a step")
-    resume(recipe.run_agent, "Open an issue.")
-    assert (issues(), caplog.text.count(warns[-1])) == (3, 1)
+    with pytest.raises(runstate.TaskFailedError, match=warns[-1]):
+        resume(recipe.run_agent, "Open an issue.")
+    assert issues() == 1
 
 
 @pytest.mark.parametrize("follows_recipe", [True, False])

@@ -12,12 +12,15 @@ import httpx2
 import pytest
 
 import runstate
-from runstate import ConfigError, areceive, step
+from chaos.harness.waiting import HANG_SECONDS
+from runstate import ConfigError, TaskFailedError, areceive, step
+from runstate._operations.durable.history.upcast import Origin
 from runstate.keys import work_key
 from runstate.llm.adapters.request_identity import identify
 from runstate.verbs.once.call_keys import KeyMaker
 from tests.sdk.durable.scene import opening
 from tests.sdk.support.fixtures import cases
+from tests.sdk.support.workers import serving
 
 
 @pytest.fixture
@@ -86,6 +89,58 @@ def test_a_tool_beside_a_wait_is_reported_when_its_result_is_sent(scene, warned)
     (text,) = warned()
     assert text.startswith(f"job {scene.job.id}: tool 'create_issue' is not a step")
     assert "repeatable_tools=" in text
+
+
+async def use_tool(scene, *effects):
+    """Run an agent that calls its tool once for each effect. That is a function, or None if it was rejected."""
+    call = {"id": "1", "function": {"name": "send_email", "arguments": "{}"}}
+    http = metered(scene, replying({"tool_calls": [call]}))
+    messages = opening("support", "ticket")
+    for effect in effects:
+        await http.post("/chat/completions", json={"messages": messages, "tools": [call]})
+        if effect is not None:
+            await effect("email")
+        messages += [{"role": "assistant", "tool_calls": [call]}, {"role": "tool", "content": "done"}]
+    await http.post("/chat/completions", json={"messages": messages})
+
+
+@pytest.mark.parametrize("wrap", [lambda function: function, step], ids=["handler", "unfinished step"])
+def test_a_tool_that_is_no_step_fails_a_job_that_would_wait(scene, warned, wrap):
+    async def program():
+        await use_tool(scene, scene._act)
+        await areceive("ok")
+
+    assert "tool 'send_email' is not a step" in scene.run(wrap(program))
+    assert (scene.job.status().attempt, scene.effects) == (1, ["email"])
+
+
+def test_a_tool_that_is_no_step_fails_a_checked_job_before_it_runs_again(scene, warned):
+    scene.start(lambda: use_tool(scene, scene._act))
+    with serving(scene.client, check_replay=True), pytest.raises(TaskFailedError, match="'send_email' is not a step"):
+        scene.job.result(HANG_SECONDS)
+    assert (scene.job.status().attempt, scene.effects) == (1, ["email"])
+
+
+@pytest.mark.parametrize("how", ["finished step", "rejected call", "rejected call of a waiting tool", "earlier format"])
+def test_a_job_may_wait_after_a_tool_without_a_record(scene, warned, monkeypatch, how):
+    monkeypatch.setattr(Origin, "may_repeat_tools", how == "earlier format")
+
+    async def wait(_=None):
+        await areceive("ok")
+
+    async def agent():
+        await use_tool(scene, scene._act)
+
+    async def program():
+        if how == "rejected call of a waiting tool":
+            return await use_tool(scene, None, step(wait))
+        if how == "rejected call":
+            await use_tool(scene, None, scene.act)
+        else:
+            await (step(agent) if how == "finished step" else agent)()
+        return await wait()
+
+    assert scene.restart(program, approve=True) is None
 
 
 def test_repeatable_tools_is_a_list_on_a_durable_queue(client):

@@ -26,6 +26,7 @@ from runstate._operations.durable.state.restarts import Restart
 from runstate._operations.durable.state.routines import Routine, outside_history
 from runstate._operations.durable.tries import ends_attempt
 from runstate._operations.durable.warnings.divergence import Made
+from runstate._operations.durable.warnings.tools import explain_tools
 from runstate._operations.streams.choices import UNSTREAMED
 from runstate._runtime import clock, tracing
 from runstate._runtime.reporting import report, report_once
@@ -94,7 +95,7 @@ class RecordedCall:
             routine.model_calls += 1
             routine.execution.secrets |= self._secrets
             self._match = routine.replay.match_request(identity.request, identity.conversations, tools)
-            unrecorded = list(routine.tools.unrecorded(identity.returns))
+            unrecorded = routine.tools.unrecorded(identity.returns)
             self._mark = routine.tools.note_request(tools)
         for names in unrecorded:
             _warn_of_tools(routine, names)
@@ -399,11 +400,4 @@ def _warn_of_date(routine: Routine, date: str) -> None:
 
 def _warn_of_tools(routine: Routine, names: list[str]) -> None:
     delivery = routine.execution.job.delivery
-    listed = ", ".join(map(repr, names))
-    which = f"tool {listed}" if len(names) == 1 else f"at least one of the tools {listed}"
-    report_once(
-        f"job {delivery.message['taskId']}: {which} is not a step, so it runs again at every wake and restart. Make it "
-        "a @runstate.step; the guide to frameworks has recipes for MCP tools. If it has no effect outside the agent "
-        "and its result cannot change, list it in the queue's repeatable_tools= instead.",
-        ("tools", delivery.queue_id, *names),
-    )
+    report_once(f"job {delivery.message['taskId']}: {explain_tools(names)}", ("tools", delivery.queue_id, *names))

@@ -20,6 +20,7 @@ import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '.
 import { type Body, type RequestMatch } from '../operations/durable/history/rules.js';
 import { endsAttempt } from '../operations/durable/tries.js';
 import { play } from '../operations/durable/engine/turns.js';
+import { explainTools } from '../operations/durable/warnings/tools.js';
 import { unstreamed } from '../operations/streams/choices.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
@@ -75,14 +76,8 @@ function warnOfDate({ execution: { job } }: Routine, date: string): void {
 }
 
 function warnOfTools({ execution: { job } }: Routine, names: readonly string[]): void {
-  const listed = names.map((name) => `'${name}'`).join(', ');
-  const which = names.length === 1 ? `tool ${listed}` : `at least one of the tools ${listed}`;
-  job.space.session.warnOnce(
-    `job ${job.taskId}: ${which} is not a step, so it runs again at every wake and restart. Make it a step; the guide ` +
-      'to frameworks has recipes for MCP tools. If it has no effect outside the agent and its result cannot change, ' +
-      "list it in the queue's repeatableTools instead.",
-    `tools ${job.delivery.mailboxId} ${listed}`,
-  );
+  const topic = `tools ${job.delivery.mailboxId} ${names.join()}`;
+  job.space.session.warnOnce(`job ${job.taskId}: ${explainTools(names)}`, topic);
 }
 
 /** Returns a body whose first `size` bytes come at once, and the rest after `turn`. After an interrupt, it never ends. */

@@ -7,6 +7,7 @@ import { hashArguments } from '../../dist/keys.js';
 import { identify } from '../../dist/llm/request-identity.js';
 import { Replay } from '../../dist/operations/durable/history/rules.js';
 import { cases } from '../support/fixtures.js';
+import { HANG_SECONDS } from '../support/server.js';
 import { test } from './scene.js';
 
 const USAGE = { prompt_tokens: 5, completion_tokens: 5 };
@@ -90,6 +91,44 @@ describe('the first run', { concurrency: true }, () => {
       new RegExp(`job ${s.job.id}: tool 'create_issue' is not a step.*repeatableTools`),
     );
   });
+
+  /** Runs an agent that calls its tool once for each effect. That is a function, or `undefined` if it was rejected. */
+  async function useTool(s, ...effects) {
+    const reply = { role: 'assistant', tool_calls: [{ id: '1', function: { name: 'send_email', arguments: '{}' } }] };
+    const [post, messages] = [metered(s, replying(reply)), [{ role: 'user', content: 'ticket' }]];
+    for (const effect of effects) {
+      await post('/chat/completions', { messages, tools: reply.tool_calls });
+      await effect?.('email');
+      messages.push(reply, { role: 'tool', content: 'done' });
+    }
+    await post('/chat/completions', { messages });
+  }
+  const usePlainTool = (s) => useTool(s, (note) => s.effects.push(note));
+  const wait = () => receive('ok');
+
+  for (const [where, wrap] of Object.entries({ handler: (fn) => fn, step: (fn) => step(fn, { name: 'agent' }) })) {
+    test(`fails a ${where} that would wait after a tool that is no step`, async (s) => {
+      assert.match(await s.run(wrap(() => usePlainTool(s).then(wait))), /tool 'send_email' is not a step/);
+      assert.deepEqual([(await s.job.status()).attempt, s.effects], [1, ['email']]);
+    });
+  }
+
+  test('fails a checked job before such a tool runs again', async (s) => {
+    await s.start(() => usePlainTool(s));
+    s.serve({ checkReplay: true, shutdownTimeout: HANG_SECONDS });
+    await assert.rejects(s.job.result({ timeout: HANG_SECONDS }), /tool 'send_email' is not a step/);
+    assert.deepEqual([(await s.job.status()).attempt, s.effects], [1, ['email']]);
+  });
+
+  for (const [how, program] of Object.entries({
+    'a tool in a finished step': (s) => step(() => usePlainTool(s), { name: 'agent' })().then(wait),
+    'a rejected call': (s) => useTool(s, undefined, (note) => s.act(note)).then(wait),
+    'a rejected call of a waiting tool': (s) => useTool(s, undefined, step(wait, { name: 'wait' })).then(() => true),
+  })) {
+    test(`lets a job wait after ${how}`, async (s) => {
+      assert.equal(await s.restart(() => program(s), { approve: true }), true);
+    });
+  }
 
   test('needs an array of repeatable tools on a durable queue', ({ rs }) => {
     assert.throws(

@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -27,11 +27,12 @@ from runstate._operations.durable.state.line import Line
 from runstate._operations.durable.state.recorded_results import RecordedResults
 from runstate._operations.durable.warnings.dates import DateWatch
 from runstate._operations.durable.warnings.divergence import Unmatched
-from runstate._operations.durable.warnings.tools import ToolWatch
+from runstate._operations.durable.warnings.tools import ToolWatch, explain_tools
 from runstate._operations.job_context import JobContext
 from runstate._operations.pool_work import POOL_JOB
 from runstate._operations.streams.choices import Choice
 from runstate._runtime import clock
+from runstate.errors import NonRetryableError
 from runstate.signals import Flag, Signal, call_in
 
 CheckMode = Literal["history", "result"]
@@ -161,6 +162,7 @@ class Execution:
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
         dates: Looks for today's date in its model requests.
+        tools: Follows the tool calls of its handler.
         secrets: The credentials of its model requests. A client may quote them in an error that a step records.
         replays: The passes through the routines that have begun, by their numbers.
         progress_at: When a record was last returned, or will be, by `now`.
@@ -194,6 +196,7 @@ class Execution:
         self.has_read_version = False
         self.has_dropped_thinking = False
         self.dates = DateWatch(store)
+        self.tools = ToolWatch(settings.repeatable_tools)
         self.secrets = frozenset[str]()
         self.replays: dict[int, Replay] = {}
         self._now = -math.inf
@@ -227,8 +230,17 @@ class Execution:
             replays = map(self.replays.get, self.store.history.open_steps())
             return any(replay is None or replay.awaited is not None for replay in replays)
 
+    def refuse_tools(self, steps: Iterable[Routine] = ()) -> NonRetryableError | None:
+        """Return an error if a replay of the handler or of these unfinished steps would run a tool again."""
+        with self.store.lock:
+            names = self.tools.repeated() or next(filter(None, (each.tools.repeated() for each in steps)), None)
+        return None if names is None or self.store.origin.may_repeat_tools else NonRetryableError(explain_tools(names))
+
     def conclude(self) -> BaseException | None:
         """Decide how the attempt ends. Return its error, or None if the handler's own result or error stands."""
+        waiting = (each for pause in self.end.pauses for each in pause.routines if isinstance(each, Routine))
+        if self.end.is_pausing and self.check is None and (refusal := self.refuse_tools(waiting)) is not None:
+            self.end.stop(refusal)
         decision = self.end.decide(
             clock.monotonic(),
             is_overdue=self.is_overdue,
@@ -303,7 +315,7 @@ class Routine:
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
         self.errors: list[tuple[BaseException, Record]] = []
-        self.tools = ToolWatch(execution.settings.repeatable_tools)
+        self.tools = execution.tools if parent is None else ToolWatch(execution.settings.repeatable_tools)
         self.embeddings = Embeddings(store, number)
         self.model_calls = 0
         self.stream_parts = Counter[str]()

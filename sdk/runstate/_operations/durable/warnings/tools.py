@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -36,6 +36,16 @@ def _is_handoff(call: Mapping[str, Any]) -> bool:
     return bool(_HANDOFF.fullmatch(call["name"])) and "".join(call["arguments"].split()) == "{}"
 
 
+def explain_tools(names: Sequence[str]) -> str:
+    listed = ", ".join(map(repr, names))
+    which = f"tool {listed}" if len(names) == 1 else f"at least one of the tools {listed}"
+    return (
+        f"{which} is not a step, so it runs again at every wake and restart. Make it a @runstate.step; the guide to "
+        "frameworks has recipes for MCP tools. If it has no effect outside the agent and its result cannot change, "
+        "list it in the queue's repeatable_tools= instead."
+    )
+
+
 class ToolWatch:
     """Follows the tool calls of one routine. Hold the store's lock."""
 
@@ -44,6 +54,8 @@ class ToolWatch:
         self._offered: set[str] = set()
         self._work = 0  # the steps, `once` calls and model calls that no tool's name explains
         self._turns: deque[tuple[list[str], int]] = deque(maxlen=TURNS_MAX)  # suspects, and `_work` at their request
+        self._groups: dict[tuple[str, ...], None] = {}  # that `unrecorded` has found, as an ordered set
+        self._working: set[str] = set()  # the suspects for which the routine has recorded work
 
     def note_work(self, name: str) -> None:
         """Note the call of a step or a `once` function."""
@@ -65,13 +77,27 @@ class ToolWatch:
         is_safe = name in _declared or _STEERING.fullmatch(name)
         return name in self._offered and not (is_safe or any(fnmatchcase(name, each) for each in self._repeatable))
 
-    def unrecorded(self, is_returned: Callable[[Collection[str]], bool]) -> Iterator[list[str]]:
-        """Yield groups of tools of which at least one is no step, given a test for the results that a request has."""
+    def unrecorded(self, is_returned: Callable[[Collection[str]], bool]) -> list[list[str]]:
+        """Return groups of tools of which at least one is no step, given a test for the results that a request has."""
+        groups = []
         for turn in [each for each in self._turns if is_returned(each[0])]:
             self._turns.remove(turn)
             suspects = list(filter(self._is_suspect, turn[0]))  # again, because a tool may define its own step
             work = self._work - turn[1]
             if work == 0:
-                yield from ([name] for name in suspects)
+                groups += [[name] for name in suspects]
             elif work < len(suspects):
-                yield suspects
+                groups.append(suspects)
+            else:
+                self._working.update(suspects)
+        self._groups |= dict.fromkeys(map(tuple, groups))
+        return groups
+
+    def repeated(self) -> Sequence[str] | None:
+        """Return the first of those groups in which no tool has recorded work at another call, finished or not.
+
+        A tool that calls a step records nothing if its framework rejects the arguments, or if it returns early.
+        """
+        unfinished = (names for names, mark in self._turns if self._work - mark >= len(names))
+        working = self._working.union(*unfinished)
+        return next((each for each in self._groups if working.isdisjoint(each) and _declared.isdisjoint(each)), None)

@@ -1,7 +1,7 @@
 /** The state of one attempt at a durable job, and of its running routines. */
 
 import type { Choice } from '../../streams/choices.js';
-import { isRunstateError } from '../../../errors.js';
+import { isRunstateError, NonRetryableError } from '../../../errors.js';
 import { callStorage } from '../../../runtime/call-state.js';
 import { now, sleep, startTimer, waitAtMost } from '../../../runtime/clock.js';
 import { detach } from '../../../runtime/detached.js';
@@ -18,7 +18,7 @@ import { type Interrupted, type Region, regions } from './regions.js';
 import { Restart } from './restarts.js';
 import { type Body, HANDLER, type HistoryRecord, Replay } from '../history/rules.js';
 import type { Companion, Fields, Store } from '../history/store.js';
-import { ToolWatch } from '../warnings/tools.js';
+import { explainTools, ToolWatch } from '../warnings/tools.js';
 
 /** The shortest wait for a time of `Execution.now`, which may stand still. */
 export const TICK_MS = 50;
@@ -150,6 +150,8 @@ export class Execution {
   /** Whether the model call that ended last has failed. */
   hasModelFailed = false;
   readonly dates: DateWatch;
+  /** Follows the tool calls of its handler. */
+  readonly tools: ToolWatch;
   /** The credentials of its model requests. A client may add them to an error, which a step then records. */
   readonly secrets = new Set<string>();
   /** The passes through the routines that have begun, by their numbers. */
@@ -170,6 +172,7 @@ export class Execution {
   ) {
     this.end = new AttemptEnd(settings.pauseMs !== undefined, job.signal);
     this.dates = new DateWatch(store);
+    this.tools = new ToolWatch(settings.repeatableTools);
     this.progressAt = this.now();
   }
 
@@ -220,8 +223,17 @@ export class Execution {
     onAbort(end.closed, cancel);
   }
 
+  /** Returns an error if a replay of the handler or of these unfinished steps would run a tool again. */
+  refuseTools(steps: readonly Routine[] = []): NonRetryableError | undefined {
+    const names = [this, ...steps].map(({ tools }) => tools.repeated()).find(Boolean);
+    return names && !this.store.origin.mayRepeatTools ? new NonRetryableError(explainTools(names)) : undefined;
+  }
+
   /** Decides how the attempt ends. Returns its error, or `undefined` if the handler's own result or error stands. */
   conclude(): unknown {
+    const waiting = this.end.pauses.flatMap((pause) => pause.routines as Routine[]);
+    const refusal = this.end.isPausing && !this.check && this.refuseTools(waiting);
+    if (refusal) this.end.stop(refusal);
     const { hasAppended, hasWritten } = this.store;
     const isOverdue = this.now() >= this.end.closesAt;
     const decision = this.end.decide(now(), { isOverdue, hasAppended, hasWritten });
@@ -269,7 +281,7 @@ export class Routine {
   ) {
     this.replay = new Replay(execution.store.history, number);
     this.results = new RecordedResults(execution.store, number, this.replay, parent?.results, () => this.hasBranches);
-    this.tools = new ToolWatch(execution.settings.repeatableTools);
+    this.tools = parent ? new ToolWatch(execution.settings.repeatableTools) : execution.tools;
     this.embeddings = new Embeddings(execution.store, number);
     this.facts = new Facts(execution.store, number);
     execution.replays.set(number, this.replay);

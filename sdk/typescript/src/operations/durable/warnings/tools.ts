@@ -31,6 +31,16 @@ function isHandoff(call: StoredSummary['calls'][number]): boolean {
   return HANDOFF.test(call.name) && call.arguments.replace(/\s/g, '') === '{}';
 }
 
+export function explainTools(names: readonly string[]): string {
+  const listed = names.map((name) => `'${name}'`).join(', ');
+  const which = names.length === 1 ? `tool ${listed}` : `at least one of the tools ${listed}`;
+  return (
+    `${which} is not a step, so it runs again at every wake and restart. Make it a step; the guide to frameworks has ` +
+    "recipes for MCP tools. If it has no effect outside the agent and its result cannot change, list it in the queue's " +
+    'repeatableTools instead.'
+  );
+}
+
 /** Follows the tool calls of one routine. */
 export class ToolWatch {
   readonly #offered = new Set<string>();
@@ -38,6 +48,10 @@ export class ToolWatch {
   #work = 0;
   /** The suspects of each response, and `#work` at its request. */
   #turns: { names: string[]; mark: number }[] = [];
+  /** Those that `unrecorded` has found. */
+  readonly #groups: string[][] = [];
+  /** The suspects for which the routine has recorded work. */
+  readonly #working = new Set<string>();
 
   constructor(private readonly repeatable: readonly RegExp[]) {}
 
@@ -69,10 +83,24 @@ export class ToolWatch {
   unrecorded(isReturned: (names: readonly string[]) => boolean): string[][] {
     const returned = this.#turns.filter(({ names }) => isReturned(names));
     this.#turns = this.#turns.filter((turn) => !returned.includes(turn));
-    return returned.flatMap(({ names, mark }) => {
+    const groups = returned.flatMap(({ names, mark }) => {
       const suspects = this.#suspects(names); // again, because a tool may define its own step
       const work = this.#work - mark;
+      if (work >= suspects.length) suspects.forEach((name) => this.#working.add(name));
       return work === 0 ? suspects.map((name) => [name]) : work < suspects.length ? [suspects] : [];
     });
+    this.#groups.push(...groups);
+    return groups;
+  }
+
+  /**
+   * Returns the first of those groups in which no tool has recorded work at another call, finished or not.
+   *
+   * A tool that calls a step records nothing if its framework rejects the arguments, or if it returns early.
+   */
+  repeated(): string[] | undefined {
+    const unfinished = this.#turns.filter(({ names, mark }) => this.#work - mark >= names.length);
+    const working = new Set([...this.#working, ...unfinished.flatMap(({ names }) => names)]);
+    return this.#groups.find((names) => names.every((name) => !working.has(name) && !declared.has(name)));
   }
 }
