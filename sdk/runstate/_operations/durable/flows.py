@@ -19,6 +19,7 @@ from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.content import shorten
 from runstate._operations.durable.history.rules import Record
 from runstate._operations.durable.history.ties import Traits
+from runstate._operations.durable.state.changed_arguments import ChangedArguments, refuse_change
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.state.step_keys import key_fields, step_key
 from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
@@ -48,6 +49,8 @@ class Step:
         after_import: Corrects the JSON data of a result that has IDs, if an import has changed those.
         arguments: Those that identify it, by name.
         key: What identifies it in their place.
+        changes: Follows what happens to those arguments.
+        short_identity: Its identity without the fields that have their defaults.
         traits: Tell it from equal calls on other objects.
         is_pause: Returns whether an error only asks a framework to pause or to hand over.
         refer: Returns the JSON data to record in place of a result that does not fit in the history.
@@ -64,6 +67,8 @@ class Step:
     after_import: Callable[[Any], Awaitable[Any]] | None = None
     arguments: Mapping[str, object] = field(default_factory=dict)
     key: str | None = None
+    changes: ChangedArguments | None = None
+    short_identity: str | None = None
     traits: Traits = frozenset()
     is_pause: Callable[[Exception], bool] = lambda error: False
     refer: Callable[[Any], Any] | None = None
@@ -93,11 +98,13 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
 
 
 def match(
-    call: DurableCall, made: Made, *identity: Any, traits: Traits = frozenset()
+    call: DurableCall, made: Made, *identity: Any, traits: Traits = frozenset(), short_identity: str | None = None
 ) -> tuple[dict[str, Any], Record | None]:
     """Count a step or a wait. Return the body of a new start, and the recorded outcome."""
     replay = call.routine.replay
     digest = hash_args([made.kind, *identity])
+    short = digest if short_identity is None else hash_args([made.kind, short_identity])
+    digest = replay.recorded_identity(digest, short)
     deciding = traits if call.routine.has_branches else frozenset()  # without branches, the order decides
     with call.store.lock:
         key, start, outcome = replay.match_call(digest, deciding)
@@ -105,7 +112,9 @@ def match(
         replay.guesses.note(digest, traits, start)
     if is_swapped:
         raise call.interrupt(DivergedError(_SWAPPED.format(name=made.name)))
-    fields = {"traits": sorted(traits), "traitsAfter": call.store.last_loaded} if traits else {}
+    fields: dict[str, Any] = {"traits": sorted(traits), "traitsAfter": call.store.last_loaded} if traits else {}
+    if short != digest:
+        fields["shortIdentity"] = short
     return {"key": key, **fields, **call.note_match(made, key, start, outcome)}, outcome
 
 
@@ -120,13 +129,33 @@ async def replay_or_run(
     call: DurableCall, step: Step, before_run: Callable[[], None] = lambda: None
 ) -> tuple[Record, Exception | None]:
     """Return the outcome of a step, and the error that it has just raised. `before_run` may refuse to run it."""
-    body, outcome = match(call, Made("step", step.name, lambda: step.arguments), step.identity, traits=step.traits)
+    made = Made("step", step.name, lambda: step.arguments)
+    body, outcome = match(call, made, step.identity, traits=step.traits, short_identity=step.short_identity)
     await replay(call, call.start, outcome)
     if outcome is not None:
+        _restore_arguments(call, step, outcome)
         return outcome, None
     before_run()
     # The next attempt would repeat a step that was cancelled with its caller.
-    return await gate.live_in_task(call, partial(_run, call, step, body), outlives_caller=True)
+    outcome, cause = await gate.live_in_task(call, partial(_run, call, step, body), outlives_caller=True)
+    # Another branch may have made the change. Only a replay can tell, in which that branch makes it again.
+    if "lost" in outcome.body and not (outcome.failed or call.routine.has_branches):
+        raise call.interrupt(refuse_change(step.name, outcome.body["lost"][0]))
+    return outcome, cause
+
+
+def _restore_arguments(call: DurableCall, step: Step, outcome: Record) -> None:
+    with call.store.lock:
+        lost = step.changes and step.changes.restore(outcome.body, call.routine.restored)
+    if lost:
+        raise call.interrupt(refuse_change(step.name, lost))
+
+
+def _describe_changes(call: DurableCall, step: Step) -> dict[str, Any]:
+    fields = {} if step.changes is None else step.changes.describe()
+    if call.store.origin.may_lose_changes:
+        fields.pop("lost", None)
+    return fields
 
 
 async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Record, Exception | None]:
@@ -224,7 +253,7 @@ async def _succeed(call: DurableCall, inner: DurableCall, step: Step, start: Rec
     body = await stored_values.result_body(call, step.name, text)
     if step.refer is not None and not call.store.has_room_for(body):
         body = {"value": json.dumps(step.refer(value)), "isReference": True}
-    outcome = await _end(call, start, body)
+    outcome = await _end(call, start, body | _describe_changes(call, step))
     inner.routine.embeddings.discard()
     return outcome
 
@@ -238,7 +267,7 @@ async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record
             await early_errors.decline_after(call, start, error, unread)
         early_errors.report_unread(call, start, unread)
     inner.routine.ending = "failed"
-    body: dict[str, Any] = {"error": exceptions.describe(error, call.execution.secrets)}
+    body = {"error": exceptions.describe(error, call.execution.secrets), **_describe_changes(call, step)}
     if is_listed:  # the rebuilt error may lack the class that `non_retryable` lists
         body["listed"] = True
     # A Stop button ends the run, which a step can notice before its job has lost its lease.

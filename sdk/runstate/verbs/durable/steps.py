@@ -16,6 +16,7 @@ from runstate._operations.durable.engine.calls import DurableCall, run_blocking
 from runstate._operations.durable.engine.early_errors import try_other_version
 from runstate._operations.durable.flows import Step, run_step
 from runstate._operations.durable.history.ties import Traits
+from runstate._operations.durable.state.changed_arguments import ChangedArguments
 from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._operations.durable.waits import run_wait
 from runstate._operations.durable.warnings import tools
@@ -85,6 +86,9 @@ def step(
 
     The result is stored as JSON, and restored from the return annotation. An exception is recorded with its class and
     those arguments and attributes that are JSON. The caller gets the restored form the first time too.
+
+    A replay also restores the lists and dictionaries that the step has changed in the arguments that identify it. Any
+    other change to those arguments fails the job.
 
     A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency
     key. It has at most 39 characters.
@@ -186,6 +190,8 @@ class _Steps:
             self._retry_delay,
             arguments=given,
             key=identity.removeprefix(f"{name}:") if self._keys.is_custom else None,
+            changes=ChangedArguments({name: each for name, each in given.items() if not frameworks.writable(each)}),
+            short_identity=self._keys.short_identity(given),
             traits=self._traits(routine, (*args, *kwargs.values()), given.values()),
             is_pause=frameworks.is_pause,
         )

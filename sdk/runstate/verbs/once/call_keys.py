@@ -11,6 +11,7 @@ from runstate._operations.job_context import JOB
 from runstate._runtime.definitions import define
 from runstate._runtime.fingerprints import Fingerprint, extend_key, fingerprint
 from runstate._runtime.plain_data import DataReader, digest_captured
+from runstate._values.defaults import without_defaults
 from runstate._values.signatures import as_written, read_signature
 from runstate.errors import ConfigError
 from runstate.keys import check_name, work_key
@@ -98,6 +99,11 @@ class KeyMaker:
                 f"{error}. A replay skips the step, and with it any change to an argument that the key leaves out, so "
                 "only read such an argument."
             ) from None
+
+    def short_identity(self, given: dict[str, Any]) -> str | None:
+        """Return a step's identity without the fields that have their defaults, or None if it has no typed values."""
+        short = without_defaults(given)
+        return None if short == given else work_key(self.name, [short])
 
     def _key_without(self, omitted: frozenset[str], args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
         """Return the key that the call would have if the function lacked some parameters."""

@@ -281,6 +281,9 @@ class Replay:
         self._overtaking = OrderedDict((each.number, each) for each in later if each.kind == "note" and each.takes_turn)
         self._pass_unclaimed()
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
+        identities = {each: key.partition("#")[0] for key, each in self._by_key.items()}
+        self._identities = set(identities.values())
+        self._by_short_identity = {each.body.get("shortIdentity", full): full for each, full in identities.items()}
         self._by_conversation = {
             each.body[field]: each for each in records for field in CONVERSATIONS if field in each.body
         }
@@ -294,6 +297,13 @@ class Replay:
     def _count(self, identity: str) -> str:
         self._occurrences[identity] += 1
         return f"{identity}#{self._occurrences[identity]}"
+
+    def recorded_identity(self, identity: str, short: str) -> str:
+        """Return the identity under which to match a call, given its own and that without the fields at their defaults.
+
+        The first survives a deploy that changes a default, and the second one that adds a field.
+        """
+        return identity if identity in self._identities else self._by_short_identity.get(short, identity)
 
     def match_call(self, identity: str, traits: Traits = frozenset()) -> tuple[str, Record | None, Record | None]:
         """Return the key of a step or a wait that starts now, and the start and the outcome that it has."""

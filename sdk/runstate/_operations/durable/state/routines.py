@@ -22,6 +22,7 @@ from runstate._operations.durable.history.facts import Facts
 from runstate._operations.durable.history.rules import HANDLER, Record, Replay
 from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.state.attempt_end import AttemptEnd, Pause
+from runstate._operations.durable.state.changed_arguments import Restored
 from runstate._operations.durable.state.give_ups import GiveUps
 from runstate._operations.durable.state.line import Line
 from runstate._operations.durable.state.recorded_results import RecordedResults
@@ -268,6 +269,7 @@ class Routine:
         unmatched: Its calls that had no record although records were left.
         errors: The errors that its steps have raised in it, with their outcomes.
         tools: Follows the tool calls of its responses.
+        restored: The changes of its steps' arguments that its replay has made.
         embeddings: Those that it has requested, if it is a step.
         model_calls: The number of its own model calls so far.
         stream_parts: The number of its `part` blocks so far, by name.
@@ -316,6 +318,7 @@ class Routine:
         self.unmatched: list[Unmatched] = []
         self.errors: list[tuple[BaseException, Record]] = []
         self.tools = execution.tools if parent is None else ToolWatch(execution.settings.repeatable_tools)
+        self.restored: Restored = {}
         self.embeddings = Embeddings(store, number)
         self.model_calls = 0
         self.stream_parts = Counter[str]()

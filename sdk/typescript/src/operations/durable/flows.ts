@@ -11,6 +11,7 @@ import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './history/exceptions.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
+import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
 import { regions } from './state/regions.js';
 import { type Execution, type NotedCall, Routine } from './state/routines.js';
 import type { CallMatch, HistoryRecord } from './history/rules.js';
@@ -32,6 +33,8 @@ export interface Step {
   parts?: Made['parts'];
   /** What identifies it in their place. */
   key?: string | undefined;
+  /** Follows what happens to those arguments. */
+  changes?: ChangedArguments;
   /** Tell it from equal calls on other objects. */
   traits?: Traits | undefined;
   /** Does the work, given its idempotency key. */
@@ -56,10 +59,18 @@ export interface Step {
 export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
   routine.tools.noteWork(step.name);
-  const finish = (match: CallMatch, call: NotedCall): Promise<HistoryRecord> => finishStep(routine, step, match, call);
+  let isReplayed = true;
+  const finish = (match: CallMatch, call: NotedCall): Promise<HistoryRecord> => {
+    isReplayed = false;
+    return finishStep(routine, step, match, call);
+  };
   const outcome = await replayOr(routine, made, [step.identity], finish, step.traits);
   const { number, failed, body } = outcome;
   const { store } = routine.execution;
+  // Another branch may have made the change. Only a replay can tell, in which that branch makes it again.
+  const certain = failed || routine.hasBranches ? undefined : (body.lost as string[] | undefined)?.[0];
+  const lost = isReplayed ? step.changes?.restore(body, routine.restored) : certain;
+  if (lost !== undefined) throw routine.interrupt(refuseChange(step.name, lost));
   if (!failed) {
     const data = body.stored ? store.storedValue(body.stored) : parse(body.value as string);
     let result = body.isUndefined ? undefined : data;
@@ -142,7 +153,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     let body = resultBody(routine, step, outcome.value);
     if (belongsInStore(execution, body)) body = await storeResult(routine, step.name, body);
     if (step.refer && !execution.store.hasRoomFor(body)) body = { value: toJson(step.refer()), isReference: true };
-    const record = await routine.append(fields, body);
+    const record = await routine.append(fields, { ...body, ...describeChanges(execution, step) });
     inner.embeddings.discard();
     return record;
   }
@@ -173,13 +184,18 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     if (unread) reportUnread(routine, start, unread);
     inner.ending = 'failed';
     const body = { error: describe(error, step.errors, execution.secrets), listed: listed || undefined };
-    return routine.append({ ...fields, failed: true }, body);
+    return routine.append({ ...fields, failed: true }, { ...body, ...describeChanges(execution, step) });
   }
   await region.drain();
   await inner.discardTails();
   await sleep(ms, execution.end.closed).catch(() => {});
   await admitNextTry(routine);
   return tryStep(routine, step, start, tries + 1);
+}
+
+function describeChanges({ store }: Execution, step: Step): HistoryRecord['body'] {
+  const { changes, lost } = step.changes?.describe() ?? {};
+  return { ...(changes && { changes }), ...(lost && !store.origin.mayLoseChanges && { lost }) };
 }
 
 function resultBody(routine: Routine, { name }: Step, value: unknown): HistoryRecord['body'] {

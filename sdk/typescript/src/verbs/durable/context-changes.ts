@@ -46,6 +46,10 @@ function dataPaths(value: unknown): string[] | undefined {
   return CONTEXTS.find(({ marks }) => marks.every(has))?.data;
 }
 
+export function isContext(value: unknown): boolean {
+  return dataPaths(value) !== undefined;
+}
+
 /**
  * Returns whether a function cannot read its further arguments, so that they neither affect its result nor change in it.
  * Its `length` does not show that, because it omits defaults and rest parameters, and a wrapper may have copied it.
@@ -67,7 +71,7 @@ export function identifyCall(
   args: readonly unknown[],
   isRecorded: (id: string) => boolean,
 ): { id: string; given: readonly unknown[] } {
-  const hasContext = dataPaths(args[1]) !== undefined;
+  const hasContext = isContext(args[1]);
   let given = keyArguments(args);
   try {
     const id = hashArguments(given);

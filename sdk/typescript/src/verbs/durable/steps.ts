@@ -7,6 +7,7 @@ import { isPlainObject } from '../../json.js';
 import { checkKey } from '../../keys.js';
 import { type AnyFunction, CallTracker, registerWrapper } from '../../operations/call-tracking.js';
 import { hasStep, runStep } from '../../operations/durable/flows.js';
+import { ChangedArguments } from '../../operations/durable/state/changed-arguments.js';
 import { interruptible } from '../../operations/durable/state/regions.js';
 import { routines } from '../../operations/durable/state/routines.js';
 import type { JobMessage } from '../../operations/durable/history/store.js';
@@ -21,7 +22,7 @@ import { TaskFailedError } from '../jobs.js';
 import { refuseWait, warnIfUnrecorded } from '../owners.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
 import { checkFunction } from '../wrapper.js';
-import { dataOf, identifyCall, warningOfChanges } from './context-changes.js';
+import { dataOf, identifyCall, isContext, warningOfChanges } from './context-changes.js';
 import { fakeRoutine } from './fake-job.js';
 import { traitsIn } from './traits.js';
 
@@ -122,7 +123,8 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
       contexts.run({ context: { ...outer.context, key }, call, outer }, invoke);
     const parts = key ? undefined : () => partsOf(given);
     const traits = routine && !key ? traitsIn(routine, [receiver, ...dataOf(args[1])]) : undefined;
-    const one = { name, identity: `${name}:${id}`, parts, key: key && id, traits, run, errors, retryDelayMs };
+    const changes = new ChangedArguments(isContext(given[1]) ? given.slice(0, 1) : given);
+    const one = { name, identity: `${name}:${id}`, parts, key: key && id, changes, traits, run, errors, retryDelayMs };
     return routine ? runStep(routine, one) : fake!.runStep(one);
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {

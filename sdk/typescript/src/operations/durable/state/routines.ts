@@ -9,6 +9,7 @@ import { abortable, LinkedController, onAbort, withController } from '../../../r
 import { Refusals } from '../../billing/refusals.js';
 import type { JobContext } from '../../job-context.js';
 import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
+import type { Restored } from './changed-arguments.js';
 import { DateWatch } from '../warnings/dates.js';
 import { digest, type Made, type Unmatched } from '../warnings/divergence.js';
 import { Embeddings } from '../history/embeddings.js';
@@ -247,6 +248,8 @@ export class Execution {
 export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
+  /** The changes of its steps' arguments that its replay has made. */
+  readonly restored: Restored = new WeakMap();
   readonly embeddings: Embeddings;
   readonly facts: Facts;
   readonly results: RecordedResults;
