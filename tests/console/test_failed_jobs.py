@@ -120,12 +120,15 @@ def test_a_run_that_only_used_once_shows_its_keys(console: Screen, server: Serve
 
 def test_retry_all_leaves_sub_agents_out_unless_they_are_chosen(console, server, swarm):
     lead = DurableJob(swarm.do).start()
-    DurableJob(swarm.do, "flight", parentId=lead.id).start().fail()
+    flight = DurableJob(swarm.do, "flight", parentId=lead.id).start()
+    flight.fail()
+    swarm.do("POST", f"/tasks/{flight.id}/receive-failure", {})
     lead.fail()
     console.sign_in(server.api_key)
-    for choice, toast in ((None, "1 job retried; 1 left out."), ("retry", "1 job retried.")):
+    toasts = {None: "1 job retried; 1 left out that a lead may have replaced.", "retry": "1 job retried."}
+    for choice, toast in toasts.items():
         console.button("Retry all…").click()
-        expect(console.dialog).to_contain_text("1 job was sent by another job")
+        expect(console.dialog).to_contain_text("A lead has received the failure of 1 job")
         if choice:
             console.dialog.get_by_label("Sub-agents").select_option(choice)
         console.dialog.get_by_role("button", name="Retry all").click()

@@ -127,7 +127,7 @@ async def show(found: Found) -> dict[str, Any]:
 
 @app.post("/customers/{customer}/retry", status_code=202)  # call it after a top-up
 async def retry(customer: str) -> int:
-    return await research.aretry_failed(tag=f"customer={customer}", skip_sub_agents=True)
+    return await research.aretry_failed(tag=f"customer={customer}")
 
 
 @app.get("/")

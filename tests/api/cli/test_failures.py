@@ -20,14 +20,18 @@ def test_a_job_names_its_unfinished_hook_which_keeps_it_from_a_purge_and_a_retry
     assert "a failure hook in queue 'ticket-17.on_failure' has yet" in space.run("purge", "support", "--yes").err
 
 
-def test_bulk_retry_leaves_sub_agents_out_or_says_that_their_lead_has_ended(space):
+def test_bulk_retry_says_how_many_sub_agents_it_has_left_out(space):
     lead = DurableJob(space.do).start()
-    DurableJob(space.do, "flight", parentId=lead.id).start().fail()
+    flight = DurableJob(space.do, "flight", parentId=lead.id).start()
+    flight.fail()
+    space.do("POST", f"/tasks/{flight.id}/receive-failure", {})
+    DurableJob(space.do, "receipt", parentId=lead.id).start().fail()
     DurableJob(space.do, "ticket-18").start().fail()
     lead.settle("complete")
     skipping = space.run("retry", "--all", "--skip-sub-agents", "--json").out
-    assert json.loads(skipping) == {"changed": 1, "skipped": 0, "leftOut": 1}
-    assert space.run("retry", "--all").out.startswith("retried 1 job, including 1 whose lead has ended")
+    assert json.loads(skipping) == {"changed": 1, "skipped": 0, "leftOut": 2}
+    assert space.run("retry", "--all").out.startswith("retried 1 job; left out 1 that a lead may have replaced")
+    assert space.run("retry", "--all", "--no-skip-sub-agents").out == "retried 1 job\n"
     assert "applies only to --all" in space.run("retry", lead.id, "--skip-sub-agents").err
 
 

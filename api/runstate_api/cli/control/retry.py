@@ -47,9 +47,10 @@ def register(commands: Commands) -> None:
     )
     retry.add_argument(
         "--skip-sub-agents",
-        action="store_true",
-        help="with --all, leave out the jobs that another job has sent. That lead may have dealt with their failure, "
-        "and its own retry reopens those that it needs",
+        action=argparse.BooleanOptionalAction,
+        help="by default, --all leaves out the jobs whose failure a lead has received. That lead may have replaced "
+        "them, and its own retry reopens those that it needs. --no-skip-sub-agents retries them too, and "
+        "--skip-sub-agents leaves out every job that another job has sent",
     )
     add_failure_options(retry, "retry")
     retry.add_argument(
@@ -68,7 +69,7 @@ def _run(arguments: argparse.Namespace) -> int:
         raise CommandError("pass either the jobs to retry or --all; `runstate failed` lists them", EXIT_USAGE)
     if arguments.from_step and len(arguments.tasks) != 1:
         raise CommandError("--from-step applies to one job's history; pass exactly one job", EXIT_USAGE)
-    if arguments.skip_sub_agents and not arguments.all:
+    if arguments.skip_sub_agents is not None and not arguments.all:
         raise CommandError("--skip-sub-agents applies only to --all", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
     filters = failure_filter(arguments, space)
@@ -78,8 +79,8 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
-    if arguments.skip_sub_agents:
-        filters = filters | {"skipSubAgents": True}
+    if arguments.skip_sub_agents is not None:
+        filters = filters | {"skipSubAgents": arguments.skip_sub_agents}
     counts = Counter({"changed": 0, "skipped": 0})
     body = filters
     while True:
@@ -94,15 +95,13 @@ def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) 
             break
         body = filters | {"cursor": page["nextCursor"]}
     summary = f"retried {pluralize(counts['changed'], 'job')}" if counts.total() else "no failed jobs to retry"
-    if counts["orphans"]:
-        summary += (
-            f", including {counts['orphans']} whose lead has ended and may have dealt with the failure "
-            "(--skip-sub-agents leaves such jobs out)"
-        )
     if counts["skipped"]:
         summary += f"; skipped {counts['skipped']} that cannot be retried now (`runstate retry JOB` gives the cause)"
     if counts["leftOut"]:
-        summary += f"; left out {counts['leftOut']} that another job had sent (`runstate failed` lists them)"
+        summary += (
+            f"; left out {counts['leftOut']} that a lead may have replaced (a retried lead reopens those that it "
+            "needs, and `runstate failed` lists the rest)"
+        )
     return report(arguments, dict(counts), summary)
 
 

@@ -23,7 +23,7 @@ from runstate_statemachine.primitives.queues.records import (
     effective_status,
     id_of,
 )
-from runstate_statemachine.primitives.tasks import retries, submission
+from runstate_statemachine.primitives.tasks import failure_handlers, retries, submission
 from runstate_statemachine.primitives.tasks.views import failure_text, task_view
 from runstate_statemachine.runs import state as run_state
 from runstate_statemachine.runs.state import RUNS
@@ -143,6 +143,8 @@ def _task_fields(view: View, task: Message, state: str) -> Line:
         exported += ["workLimit", "requirements"]
     if task.resent and (state, task.reason) == (CANCELLED, GROUP_FINALIZED):
         fields["byGroup"] = True
+    if state == FAILED and view.feature_level >= 9 and failure_handlers.is_received(view, task):
+        fields["received"] = True  # an import keeps no parents
     if isinstance(shown.outcome, Raw):
         fields["outcome"] = shown.outcome
     if task.state in (FAILED, CANCELLED) and task.payload:  # kept for a retry

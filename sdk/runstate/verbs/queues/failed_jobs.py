@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections import Counter
 from typing import Any
 
 from runstate._session.session import Space
@@ -11,6 +13,8 @@ from runstate.errors import ConfigError
 from runstate.verbs.jobs import Locate, Task
 
 PAGE_SIZE = 50  # also the number of concurrent reads
+
+logger = logging.getLogger("runstate")
 
 
 async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Task]:
@@ -26,17 +30,22 @@ async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Tas
         query["cursor"] = page["nextCursor"]
 
 
-async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_agents: bool) -> int:
-    """Retry every failed task that can be retried, and return their number."""
-    body = await _filter(locate, tag)
-    if skip_sub_agents:
-        body["skipSubAgents"] = True
-    retried, cursor = 0, None
+async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_agents: bool | None) -> int:
+    """Retry the failed tasks in bulk, and return their number."""
+    body = await _filter(locate, tag) | drop_none(skipSubAgents=skip_sub_agents)
+    counts = Counter[str]()
     while True:
-        page = (await space.request_with_backoff("POST", "/failed-tasks/retry", body | drop_none(cursor=cursor))).body
-        retried, cursor = retried + int(page["changed"]), page["nextCursor"]
-        if cursor is None:
-            return retried
+        page = (await space.request_with_backoff("POST", "/failed-tasks/retry", body)).body
+        counts.update({name: page.get(name, 0) for name in ("changed", "leftOut", "skipped")})
+        if page["nextCursor"] is None:
+            break
+        body = body | {"cursor": page["nextCursor"]}
+    logger.info(
+        "retry_failed: retried %(changed)d, left out %(leftOut)d that a lead may have replaced, and skipped "
+        "%(skipped)d that cannot be retried",
+        counts,
+    )
+    return counts["changed"]
 
 
 async def _filter(locate: Locate, tag: str | None) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The operations that retry or reopen one task. They are not declared with the tasks, because they use their groups."""
+"""The operations that decide on one task's retry. They are not declared with the tasks, because they use its groups."""
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -8,7 +8,7 @@ from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.primitives.groups import cancellation
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.queues import lifecycle
-from runstate_statemachine.primitives.queues.records import Message
+from runstate_statemachine.primitives.queues.records import FAILED, Message, task_id_of
 from runstate_statemachine.primitives.tasks import hooks, retries, task_histories
 from runstate_statemachine.primitives.tasks.failure_handlers import RETRY_EVENTS
 from runstate_statemachine.primitives.tasks.history_handlers import Count
@@ -34,6 +34,16 @@ class ReopenTask(Request, frozen=True):
     task_id: Id
     retried_at: Time | None = None
     input: Payload | UnsetType = UNSET
+
+
+class ReceiveFailure(Request, frozen=True):
+    task_id: Id
+
+
+class FailureReceived(Response, frozen=True):
+    """`retriedAs` is present if a retry came first. The caller should then wait for that task."""
+
+    retried_as: str | UnsetType = UNSET
 
 
 class TaskRetried(Response, frozen=True):
@@ -133,6 +143,25 @@ def reopen(context: Context, request: ReopenTask) -> TaskRetried:
     if group is not None:
         groups.require_not_discarded(group, f"reopen job {task.task_id}")
     return _retried(context, *retries.reopen(context, task, retried_at_ms, input_))
+
+
+@operation(
+    "tasks.receive-failure",
+    "POST /tasks/{taskId}/receive-failure",
+    since=9,
+    idempotent=True,
+    drains=True,
+    audit=Audit.NONE,
+    errors=(NOT_FOUND,),
+)
+def receive_failure(context: Context, request: ReceiveFailure) -> FailureReceived:
+    """Report that a handler is about to act on the failure of a task, so that a bulk retry leaves that task out."""
+    task = lifecycle.find_task(context, request.task_id)
+    if task.retried_as is not UNSET:
+        return FailureReceived(task_id_of(task.retried_as))
+    if task.state == FAILED and not task.failure_received:
+        context.rows(lifecycle.MESSAGES).put(replace(task, failure_received=True))
+    return FailureReceived()
 
 
 def _retried(context: Context, successor: Message, created: bool) -> TaskRetried:

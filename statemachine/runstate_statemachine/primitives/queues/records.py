@@ -140,6 +140,7 @@ class Message(Record, frozen=True):
         needs_build: A build that has recorded some of its calls, and has not declined it.
         hook_for: For the job of a failure hook, the message ID of the task that has ended.
         input_hash: The producer's hash of the input, which outlasts the payload.
+        failure_received: Whether a handler that waited for the task has reported that it got its failure.
     """
 
     id: str
@@ -213,6 +214,7 @@ class Message(Record, frozen=True):
     needs_build: str | UnsetType = UNSET
     hook_for: str | UnsetType = UNSET
     input_hash: str | UnsetType = UNSET
+    failure_received: bool | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:

@@ -71,8 +71,11 @@ class ListFailedTasks(Request, frozen=True):
 class RetryFailedTasks(Request, frozen=True):
     """Request to retry up to `limit` failed tasks. `scopeId` includes the run's descendants.
 
-    `tag` selects the runs that have or inherit a tag, given as `name=value`. `skipSubAgents` leaves out the tasks
-    that have a `parentId`. The retry of their parent reopens those that it still needs.
+    `tag` selects the runs that have or inherit a tag, given as `name=value`.
+
+    By default, it leaves out the tasks whose failure has been `received`, because their parent may have replaced them.
+    The parent's retry reopens those that it still needs. If `skipSubAgents` is false, it leaves out none. If that is
+    true, it leaves out all that have a `parentId`.
     """
 
     scope_id: Id | None = None
@@ -80,15 +83,15 @@ class RetryFailedTasks(Request, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=BATCH_MAX)] = BATCH_MAX
     cursor: Cursor | None = None
     tag: Name | None = None
-    skip_sub_agents: bool = False
+    skip_sub_agents: bool | UnsetType = UNSET
 
 
 class TasksRetried(ManyChanged, frozen=True):
     """The result of a bulk retry. `skipped` counts the tasks that cannot be retried.
 
-    `nextCursor` continues the operation, and is null after the last batch. `leftOut` counts the tasks that
-    `skipSubAgents` has left out, and `orphans` those that were retried although their parent has ended. Both are absent
-    if they are 0.
+    `nextCursor` continues the operation, and is null after the last batch. `leftOut` counts the sub-agents that were
+    left out. At feature level 8, `orphans` counts those that were retried although their parent has ended. Both are
+    absent if they are 0.
     """
 
     left_out: int | UnsetType = UNSET
@@ -102,7 +105,8 @@ class FailedTask(Response, frozen=True):
     differs from `scopeId` for a member of a task group. `attempt` is the number of its last attempt, and `error` says
     why that attempt failed. `retryable` is false if a retry would fail with CONFLICT, and `obstacle` then says why.
     `runKey` is present if that run has a key, and `cause` if a budget refused the last attempt. `parentId` is
-    the task whose handler sent this one.
+    the task whose handler sent this one. `received` is true if a handler has reported the receipt of the failure, or
+    if the task was sent to a group for which its parent has stopped waiting.
     """
 
     id: str
@@ -122,6 +126,7 @@ class FailedTask(Response, frozen=True):
     run_key: str | UnsetType = UNSET
     cause: FailureCauseView | UnsetType = UNSET
     parent_id: str | UnsetType = UNSET
+    received: bool | UnsetType = UNSET
 
 
 class FailedTasks(Response, frozen=True, kw_only=True):
@@ -196,6 +201,7 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
         obstacle=obstacle or UNSET,
         cause=cause_view(task.cause),
         parent_id=UNSET if task.parent_id is UNSET else task_id_of(task.parent_id),
+        received=is_received(view, task) if view.feature_level >= 9 else UNSET,
     )
 
 
@@ -266,13 +272,30 @@ class _Tally:
 
 def _retry_listed(context: Context, task: Message, request: RetryFailedTasks, tally: _Tally) -> None:
     if task.retried_as is UNSET:  # otherwise it was replaced along with an earlier task
-        if request.skip_sub_agents and task.parent_id is not UNSET:
+        if _is_left_out(context, task, request):
             tally.left_out += 1
             return
-        is_orphan = context.feature_level >= 8 and _has_parent_ended(context, task)
+        is_orphan = context.feature_level == 8 and _has_parent_ended(context, task)
         retries.retry_directly(context, task)
         tally.orphans += is_orphan
     tally.changed += 1
+
+
+def _is_left_out(view: View, task: Message, request: RetryFailedTasks) -> bool:
+    if request.skip_sub_agents and task.parent_id is not UNSET:
+        return True
+    return request.skip_sub_agents is not False and view.feature_level >= 9 and is_received(view, task)
+
+
+def is_received(view: View, task: Message) -> bool:
+    """Return whether a lead has received a task's failure. One that still waits for a group follows a retry."""
+    if task.failure_received or task.parent_id is UNSET:
+        return task.failure_received is True
+    view.search()
+    first = view.rows(MESSAGES).get(task.family_id) or task  # a retried member has left its group's run
+    if not retries.serves_group(view, first):
+        return False
+    return runs.effective(view, view.rows(RUNS)[first.scope_id]) != runs.ACTIVE or _has_parent_ended(view, task)
 
 
 def _has_parent_ended(view: View, task: Message) -> bool:

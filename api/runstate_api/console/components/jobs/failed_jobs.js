@@ -72,12 +72,16 @@ export function failedJobs(failures) {
 const RETRY_EFFECT = 'A retry is a new job with the same input and a fresh count of attempts.';
 const REOPENS = 'It reopens the failed steps that it waits for, and those that its named gather cancelled.';
 const FIX_FIRST = 'If the cause is in the code, fix it and restart the workers first.';
-const LEADS_DECIDE = 'That lead may have dealt with the failure, and its own retry reopens the jobs that it needs.';
+const LEADS_DECIDE = 'That lead may have replaced the work, and its own retry reopens the jobs that it needs.';
 const SUB_AGENTS_FIELD = {
   label: 'Sub-agents',
-  value: 'skip',
-  options: [['skip', 'Leave them out'], ['retry', 'Retry them too']],
+  options: [
+    ['received', 'Leave out those whose failure a lead has received'],
+    ['skip', 'Leave them all out'],
+    ['retry', 'Retry them all'],
+  ],
 };
+const SKIP_SUB_AGENTS = { skip: true, retry: false };
 
 async function retryJob(taskId) {
   const task = await get(at`tasks/${taskId}`);
@@ -117,7 +121,7 @@ async function retryInBatches(filter, key, skipSubAgents) {
   let leftOut = 0;
   try {
     do {
-      const body = { ...filter, ...(cursor && { cursor }), ...(skipSubAgents && { skipSubAgents }) };
+      const body = { ...filter, ...(cursor && { cursor }), skipSubAgents };
       const response = await change('POST', 'failed-tasks/retry', body, `${key}-${batch++}`);
       [changed, skipped, cursor] = [changed + response.changed, skipped + response.skipped, response.nextCursor];
       leftOut += response.leftOut ?? 0;
@@ -129,7 +133,7 @@ async function retryInBatches(filter, key, skipSubAgents) {
   // The retries have been applied, so a failure to read the reasons must not be reported as theirs.
   const left = skipped > 0 && (await fetchFailures(filter).catch(() => null));
   const why = left && obstacles(left.tasks);
-  const retried = `${pluralize(changed, 'job')} retried${leftOut ? `; ${num(leftOut)} left out` : ''}`;
+  const retried = `${pluralize(changed, 'job')} retried${leftOut ? `; ${num(leftOut)} left out that a lead may have replaced` : ''}`;
   return `${retried}${skipped ? `; ${num(skipped)} skipped` : ''}${why ? `: ${why}` : ''}.`;
 }
 
@@ -141,8 +145,9 @@ async function retryFailed(filter) {
     : filter.scopeId ? `run ${runName(filter.scopeId)}` : 'this space';
   const among = (text) => (complete ? capitalize(text) : `Among the oldest ${num(tasks.length)}, ${text}`);
   const errors = commonest(ready.map((task) => shorten(task.error, ERROR_LENGTH / 2)));
-  const subAgents = ready.filter((task) => task.parentId).length;
-  const offersSkip = subAgents > 0 || !complete;
+  const received = ready.filter((task) => task.received).length;
+  const offersSkip = !complete || ready.some((task) => task.parentId || task.received);
+  const value = tasks.some((task) => 'received' in task) ? 'received' : 'skip'; // level 8 does not record it
   const isExact = complete && !offersSkip;
   confirmAction({
     title: `Retry ${isExact ? '' : 'up to '}${pluralize(complete ? ready.length : total, 'failed job')} in ${where}?`,
@@ -151,14 +156,14 @@ async function retryFailed(filter) {
       REOPENS,
       errors && among(`the errors were ${errors}.`),
       FIX_FIRST,
-      offersSkip && among(`${pluralize(subAgents, 'job was', 'jobs were')} sent by another job. ${LEADS_DECIDE}`),
+      received > 0 && among(`a lead has received the failure of ${pluralize(received, 'job')}. ${LEADS_DECIDE}`),
       blocked.length > 0 && among(`${pluralize(blocked.length, 'job')} will be skipped: ${obstacles(blocked)}.`),
     ],
-    fields: offersSkip ? [SUB_AGENTS_FIELD] : [],
+    fields: offersSkip ? [{ ...SUB_AGENTS_FIELD, value }] : [],
     verb: 'Retry all',
     keep: 'Cancel',
     safe: true,
-    run: ([choice], key) => retryInBatches(filter, key, choice === 'skip'),
+    run: ([choice], key) => retryInBatches(filter, key, SKIP_SUB_AGENTS[choice]),
   });
 }
 
