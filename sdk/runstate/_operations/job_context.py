@@ -100,12 +100,16 @@ class KeyRules(Protocol):
     @property
     def keys_once_by_arguments(self) -> bool: ...
 
+    @property
+    def shares_named_gathers(self) -> bool: ...
+
 
 class _CurrentKeyRules:
     """Those of a job without a history."""
 
     keys_sends_by_input = False
     keys_once_by_arguments = False
+    shares_named_gathers = False
 
 
 class JobContext:
@@ -248,6 +252,12 @@ def waiter_fields(space: Space) -> dict[str, str]:
     """Return the field by which a job's status shows that a request of its handler waits for a limit."""
     job = job_in(space)
     return {"taskId": job.delivery.message["taskId"]} if job is not None else {}
+
+
+def once_owner(space: Space) -> dict[str, str]:
+    """Return the fields by which a failure hook that undoes the calling job forgets a `once` result."""
+    job = {} if (caller := job_in(space)) is None else caller.delivery.message
+    return {"ownerKey": job["taskKey"], "ownerId": job["originId"]} if "hasHook" in job else {}
 
 
 def raise_if_attempt_ended() -> None:

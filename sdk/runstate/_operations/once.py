@@ -16,7 +16,7 @@ from typing import Any
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.endings import send_end
-from runstate._operations.job_context import outage_grace
+from runstate._operations.job_context import once_owner, outage_grace
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import private_loop
 from runstate._session.lease import Lease
@@ -46,6 +46,7 @@ async def acquire(
     """
     holder = {"holder": space.session.holder, "holderSession": space.session.id}
     body = {**target, **holder, **drop_none(leaseSeconds=lease_seconds, fingerprint=fingerprint, ttlMs=ttl_ms)}
+    body |= once_owner(space)
 
     async def undo(reply: Reply) -> None:
         if reply.body["state"] == "ACQUIRED":

@@ -53,7 +53,7 @@ class Service(Driver):
             self._add_leases(run, str(n))
             self._add_waits(run, str(n))
         self._add_family(others)
-        self._add_hook_job()
+        self._add_hook_job(size)
         self._add_histories(min(others, histories.PENDING_MAX))
 
     def append(self, data):
@@ -136,9 +136,13 @@ class Service(Driver):
                 "", "messages.postpone", delay_ms=DAY_MS, waits=[{"taskId": self.shared_task}], **self.take("approvals")
             )
 
-    def _add_hook_job(self):
+    def _add_hook_job(self, size):
         """The jobs of the customers get their hooks later, when their runs end together."""
-        self.make("", "tasks.cancel", task_id=self.send("hooked", self.root)["taskId"])
+        task = self.send("hooked", self.root)["taskId"]
+        owner = {"scope_id": self.root, "owner_key": "hooked", "owner_id": task}
+        for n in range(size):
+            self.make("", "once.acquire", key=f"undone-{n}", **owner, **LEASE)
+        self.make("", "tasks.cancel", task_id=task)
         self.apply(advance_ms=1)
         run = self.make("", "runs.join", name=hooks.RUN_NAME)["id"]
         self.make("hook", "tasks.admit", **self.poll("hooked.on_failure") | {"scope_id": run})
@@ -237,6 +241,8 @@ class Service(Driver):
         self.make("", "barriers.arrive", barrier_id=self.open_barrier, arrival_key="last")
         self.make("", "tasks.cancel", task_id=self.shared_task)
         self.make("", "tasks.retry", task_id=self.made["failed durable"][0]["taskId"], from_step=2)
+        (hook,) = self.made["hook"]
+        self.make("", "messages.complete", message_id=hook["messageId"], token=hook["token"])
         yield "limits change"
         for name, ms in (
             ("waiters are probed", 3_000),

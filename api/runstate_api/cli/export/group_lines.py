@@ -8,13 +8,13 @@ A member that was retried is exported too, and the line of its latest generation
 generation is `resent`, the importer creates it by reopening the member. `byGroup` marks a task to cancel as its group
 would, so that it can be reopened.
 
-A task that owns a group, or that finds the jobs that it has sent by its ID, has an `originId` even in its first
+A task that owns a group or a `once` key, or finds the jobs that it has sent by its ID, has an `originId` in its first
 generation, because the import changes its ID. A private group follows the public one of its name, and is private again
-if they have the same `ownerKey`.
+because it has the same `ownerKey`, or `ownerOnly`.
 
 A member that has been purged, or that joined from another run, is omitted. Its group stays open, so that the caller can
 add it again. If that group is finalized, it counts as unnamed. So does a group whose parent is the run of a group, and
-a private one that has another `ownerKey` than the first of its name.
+a private one whose name also has a group without an owner.
 """
 
 from collections import defaultdict
@@ -31,6 +31,8 @@ from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.cancellation import CANCELLATIONS
 from runstate_statemachine.primitives.groups.state import GROUPS, Group
+from runstate_statemachine.primitives.groups.undoing import UNDONE
+from runstate_statemachine.primitives.once.state import ONCE, OWNED
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
@@ -43,6 +45,7 @@ from runstate_statemachine.primitives.queues.records import (
     UNSETTLED,
     Message,
     effective_status,
+    job_key,
     message_id_of,
     task_id_of,
 )
@@ -52,7 +55,9 @@ from runstate_statemachine.runs.state import RUNS, Run
 
 
 def refuse_unfinished_retries(view: View) -> None:
-    """Raise CommandError if a retry from a step has yet to cancel its jobs. An import would not continue that."""
+    """Raise CommandError if a retry from a step or an undo is unfinished. An import would not continue it."""
+    if any(space_records(view, UNDONE)):
+        raise CommandError("failed to export the space: it was still forgetting undone results. Export a later backup")
     walks = (walk for walk in space_records(view, CANCELLATIONS) if walk.discarded is not msgspec.UNSET)
     if ids := sorted(task_id_of(walk.message_id) for walk in walks):
         raise CommandError(
@@ -75,7 +80,8 @@ class NamedGroups:
         self.retried: defaultdict[str, list[str]] = defaultdict(list)
         self._firsts: dict[object, Group] = {}  # by parent and name
         for group in sorted(filter(self._is_exported, space_records(view, GROUPS)), key=lambda one: bool(one.private)):
-            if self._firsts.setdefault((group.parent_id, group.name), group).owner_key == group.owner_key:
+            first = self._firsts.setdefault((group.parent_id, group.name), group)
+            if first is group or first.owner_key:
                 self.by_gate[group.scope_id] = group
         self._owner_ids = {group.owner_id for group in self.by_gate.values()}
 
@@ -116,6 +122,7 @@ class NamedGroups:
             fingerprint=group.fingerprint or None,
             ownerKey=group.owner_key or None,
             ownerId=group.owner_id or None,
+            ownerOnly=self._firsts[group.parent_id, group.name].owner_key != group.owner_key or None,
             ownerStep=group.owner_step or None,
             cancelWithStep=group.cancel_with_step or None,
             condition=group.condition,
@@ -163,8 +170,8 @@ class NamedGroups:
         return id_
 
     def _needs_origin(self, task: Message) -> bool:
-        """Return whether a task owns a group, or may have to find the jobs that it has sent without a history."""
-        if task.task_id in self._owner_ids:
+        """Return whether a task owns a group or a `once` key, or may have to find its jobs without a history."""
+        if task.task_id in self._owner_ids or self._view.rows(ONCE).count(OWNED, job_key(task)):
             return True
         if task.state == SUCCEEDED or task.history_id:
             return False

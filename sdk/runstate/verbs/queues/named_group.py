@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from runstate._operations.job_context import job_in
-from runstate._runtime.reporting import report
 from runstate._session.session import Space
 from runstate.errors import ConflictError
 
@@ -27,11 +26,13 @@ def fingerprint(keys: Iterable[str]) -> str:
 
 async def create_or_join(space: Space, name: str, body: Mapping[str, Any], keys: Iterable[str]) -> Mapping[str, Any]:
     """Return the group. An abandoned request is not undone, because another call may have joined."""
-    job = {} if (caller := job_in(space)) is None else caller.delivery.message
-    owner = {"ownerKey": job["taskKey"], "ownerId": job["originId"]} if "originId" in job else {}
+    fields = {**body, "name": name, "fingerprint": fingerprint(keys)}
+    if (caller := job_in(space)) is not None:
+        job = caller.delivery.message
+        fields |= {"ownerKey": job["taskKey"], "ownerId": job["originId"]}
+        fields["ownerOnly"] = not caller.origin.shares_named_gathers
     try:
-        fields = {**body, **owner, "name": name, "fingerprint": fingerprint(keys)}
-        group = (await space.request("POST", "/task-groups", fields)).body
+        return (await space.request("POST", "/task-groups", fields)).body
     except ConflictError as error:
         if "differs" not in error.details:
             raise
@@ -43,13 +44,3 @@ async def create_or_join(space: Space, name: str, body: Mapping[str, Any], keys:
             request_id=error.request_id,
             details=error.details,
         ) from error
-
-    async def warn() -> None:
-        report(
-            f"gather {name!r}: job {job['taskId']} gets the results of a gather that another job of this run started. "
-            "To give each job its own, put runstate.context().key in the name."
-        )
-
-    if owner and group.get("ownerKey", job["taskKey"]) != job["taskKey"]:
-        await space.session.cache.get((space.id, "shared gather", name), warn)
-    return group

@@ -49,6 +49,8 @@ class OnceStep(Request, frozen=True):
     lease_seconds: LeaseSeconds | None = None
     fingerprint: Name | None = None
     ttl_ms: TtlMs | None = None
+    owner_key: Key | None = None
+    owner_id: Id | None = None
 
 
 class QuotaStep(Request, frozen=True):
@@ -128,8 +130,8 @@ def _single_request(call: BeginCall, step: Any) -> tuple[str, Any]:
     run, holder, session = call.scope_id, call.holder, call.holder_session
     match step:
         case OnceStep():
-            once = AcquireOnce(run, step.key, holder, session, step.lease_seconds, step.fingerprint, step.ttl_ms)
-            return "once.acquire", once
+            options = step.lease_seconds, step.fingerprint, step.ttl_ms, step.owner_key, step.owner_id
+            return "once.acquire", AcquireOnce(run, step.key, holder, session, *options)
         case QuotaStep():
             return "allowances.consume", ConsumeAllowance(step.allowance_id, run, holder, step.units, key=step.key)
         case PoolStep():
@@ -175,6 +177,8 @@ def _apply(context: Context, single: tuple[str, Any]) -> Any:
         f"steps.hold.requirements.{THIRD_BUDGET}": 3,
         "steps.budget.messageId": 4,
         "steps.budget.onExpiry": 9,
+        "steps.once.ownerKey": 9,
+        "steps.once.ownerId": 9,
     },
 )
 def begin(context: Context, request: BeginCall) -> CallBegun:

@@ -139,6 +139,7 @@ class CreateGroup(Request, frozen=True):
     cancel_with_owner: bool = False
     owner_step: Number | None = None
     cancel_with_step: bool = False
+    owner_only: bool = False
 
 
 class SubmitToGroup(NewTask, frozen=True, kw_only=True):
@@ -212,6 +213,7 @@ class GroupSubmittedMany(Response, frozen=True):
         "cancel_with_owner": 6,
         "owner_step": 8,
         "cancel_with_step": 8,
+        "owner_only": 9,
     },
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
@@ -229,9 +231,12 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     its queue, condition, threshold, expected members or `fingerprint` differ.
 
     With a `name`, a handler passes its task's `taskKey` and `originId` as `ownerKey` and `ownerId`. If the group of
-    that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own. With
-    `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires. That
-    continues with the groups of members that have already ended.
+    that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own. With `ownerOnly`, it
+    does so if the group has any other owner.
+
+    With `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires, or fails
+    in a queue whose `onFailure` is UNDO. That continues with the groups of members that have already ended. Such a
+    queue implies the option, and its hook's job frees the group's name when it ends.
 
     `ownerStep` is the number of the only step of that task's history that needs the group. Once a retry has discarded
     that step, the members that the group has cancelled take no more messages. With `cancelWithStep`, that retry also
@@ -243,7 +248,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     if request.name is not None:
         if parent is None:
             raise ApiError(VALIDATION_FAILED, "name: requires parentScopeId")
-        if (existing := groups.find_by_name(context, parent.id, request.name, owner)) is not None:
+        existing = groups.find_by_name(context, parent.id, request.name, owner, owner_only=request.owner_only)
+        if existing is not None:
             _require_same(existing, request)
             _link_to_owner(context, existing, owner, request)  # it may have been imported, or come from old data
             return _created(context, existing, False)
@@ -271,10 +277,16 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
 
 
 def _link_to_owner(context: Context, group: Group, owner: groups.Owner | None, request: CreateGroup) -> None:
-    if request.cancel_with_owner:
+    if request.cancel_with_owner or _can_be_undone(context, group):
         groups.cancel_with(context, group, owner)
     if request.owner_step is not None:
         groups.link_to_step(context, group.id, owner, request.owner_step, cancels=request.cancel_with_step)
+
+
+def _can_be_undone(view: View, group: Group) -> bool:
+    """After an undo, the owner's retry sends new members, so the old ones must not go on."""
+    creator = groups.find_creator(view, group) if view.feature_level >= 9 and group.owner_id else None
+    return creator is not None and view.rows(QUEUES)[creator.mailbox_id].on_failure == queues.UNDO
 
 
 def _created(view: View, group: Group, created: bool | UnsetType) -> GroupCreated:

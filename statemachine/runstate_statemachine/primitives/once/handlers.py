@@ -60,6 +60,9 @@ class AcquireOnce(Request, frozen=True):
 
     `ttlMs` is the lifetime of the result or final failure, from when it is recorded. It also applies to an existing
     outcome that has a longer lifetime or none.
+
+    A handler passes its task's `taskKey` and `originId` as `ownerKey` and `ownerId`. If it acquires the key, a failure
+    hook that undoes that task makes the cluster forget the outcome.
     """
 
     scope_id: Id
@@ -69,6 +72,8 @@ class AcquireOnce(Request, frozen=True):
     lease_seconds: LeaseSeconds | None = None
     fingerprint: Name | None = None
     ttl_ms: TtlMs | None = None
+    owner_key: Key | None = None
+    owner_id: Id | None = None
 
 
 class GetOnce(Request, frozen=True):
@@ -219,7 +224,7 @@ def known_outcome(view: View, request: AcquireOnce) -> OnceAcquired | None:
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, CONCURRENCY_LIMITED),
     events=("once.acquired", "once.lapsed", "once.exhausted"),
     shortcut=known_outcome,
-    later_fields={"fingerprint": 2, "ttl_ms": 3},
+    later_fields={"fingerprint": 2, "ttl_ms": 3, "owner_key": 9, "owner_id": 9},
 )
 def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     """Acquire a `once` key, or get its state or result.
@@ -250,6 +255,7 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     holder, session = request.holder, request.holder_session
     held = once_state.hold(context, run, request.key, once, holder, session, seconds, request.ttl_ms)
+    held = once_state.record_owner(context, held, request.owner_key, request.owner_id)
     once_state.record_fingerprint(context, held, request.fingerprint)
     lease = held.lease
     expires_at = context.lease_text(lease.deadline_ms)

@@ -77,6 +77,8 @@ class Once(Record, frozen=True):
         ended_at_ms: Wall time at which the last outcome was recorded.
         root_id: The top-level run, if that is not the key's own run.
         work_id: What all holders share until one of them stores a result.
+        owner_key: The key of the task whose handler was the last holder, if it said so.
+        owner_id: The first generation of that task.
     """
 
     space: str
@@ -97,6 +99,8 @@ class Once(Record, frozen=True):
     ended_at_ms: int | UnsetType = UNSET
     root_id: str | UnsetType = UNSET
     work_id: str | UnsetType = UNSET
+    owner_key: str | UnsetType = UNSET
+    owner_id: str | UnsetType = UNSET
 
     @property
     def report(self) -> Report:
@@ -190,6 +194,19 @@ def forget(context: Context, once: Once) -> Once:
     facts = {"key": once.key, "generation": once.lease.generation, "state": OPEN, "previousState": once.state}
     context.emit_payload("once.forgotten", ("once", once.key), once.scope_id, facts)
     return forgotten
+
+
+def record_owner(context: Context, once: Once, key: str | None, origin_id: str | None) -> Once:
+    """Store the task for which a key has just been acquired, in place of that of the previous holder."""
+    owned = msgspec.structs.replace(once, owner_key=key or UNSET, owner_id=origin_id or UNSET)
+    return once if owned == once else context.rows(ONCE).put(owned)
+
+
+def undo(context: Context, once: Once) -> None:
+    """Forget a key whose work has been undone. A holder loses it, and the next one gets new idempotency keys."""
+    if once.state == HELD:
+        once = release(context, once)
+    forget(context, msgspec.structs.replace(once, work_id=UNSET, owner_key=UNSET, owner_id=UNSET))
 
 
 def cleared(once: Once) -> Once:
@@ -379,7 +396,7 @@ def expiry_error_text(lapses: int) -> str:
 
 
 def _weight(once: Once) -> int:
-    size = 768 + len(once.key) + (0 if once.last_error is None else len(once.last_error))
+    size = 768 + len(once.key) + len(once.owner_key or "") + (0 if once.last_error is None else len(once.last_error))
     if once.fingerprint is not UNSET:
         size += len(once.fingerprint)
     if once.state == HELD:
@@ -395,6 +412,10 @@ HELD_IN_SPACE: Ordered[Once] = Ordered(
     group=lambda o: o.space, order=lambda o: (o.lease.acquired_at_ms, o.scope_id, o.key), states=(HELD,)
 )
 HELD_BY: AgentLeases[Once] = AgentLeases(by=lambda o: (o.space, o.lease.holder, o.lease.session), states=(HELD,))
+OWNED: Ordered[Once] = Ordered(  # by the `job_key` of the owner
+    group=lambda o: None if o.owner_id is UNSET else (o.space, o.owner_id, o.owner_key),
+    order=lambda o: (o.scope_id, o.key),
+)
 # By top-level run and function name, with which the SDKs start their keys.
 USAGE: Breakdown[Once] = Breakdown(
     group=lambda o: o.space,
@@ -411,7 +432,7 @@ ONCE = Table(
     weight=_weight,
     size=lambda o: len(o.result or b"") + len(o.last_error or ""),
     settled=lambda o: o.state in (DONE, FAILED),
-    indexes=(IN_RUN, HELD_IN_RUN, HELD_IN_SPACE, HELD_BY, USAGE),
+    indexes=(IN_RUN, HELD_IN_RUN, HELD_IN_SPACE, HELD_BY, OWNED, USAGE),
     due=(
         Due("once.lapse", "lease", at=lambda o: o.lease.deadline_ms, run=_on_lease_expired, states=(HELD,), lazy=True),
         Due("once.forget", "wall", at=lambda o: o.forget_at_ms, run=_purge, states=(OPEN, DONE, FAILED)),

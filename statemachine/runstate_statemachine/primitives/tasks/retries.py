@@ -22,6 +22,7 @@ one retry reopens each failure once, at any depth. A member that its group's cal
 take the key, so that caller can cancel it without affecting anyone else.
 """
 
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -63,6 +64,9 @@ event_types(task_resubmitted="a failed or cancelled task was retried; `retriedAs
 _SUBMIT_AGAIN = "submit its input again with another key or in a new run"
 
 CALLERS_MAX = 8  # the jobs above a task whose hooks its retry considers
+
+# Each says whether the cluster has yet to forget results that a task's hook has undone.
+FORGETTING_CHECKS: list[Callable[[View, Message], bool]] = []
 
 
 class Plan(Enum):
@@ -336,6 +340,8 @@ def undone_caller(view: View, task: Message) -> str | None:
 
 def _unfinished_undo(view: View, task: Message) -> _Undo | None:
     """Return what keeps a task from being retried until its hook has succeeded."""
+    if any(check(view, task) for check in FORGETTING_CHECKS):
+        return _Undo("the cluster has yet to forget its undone results; repeat the request", {"reason": "undoing"})
     hook = hooks.find(view, task)
     if hook is None or not hook.undoes or not can_hook_run(view, hook):
         return None

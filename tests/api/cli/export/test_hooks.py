@@ -44,3 +44,41 @@ async def test_kept_history_keeps_its_input(api, move):
     api.key = await api.make_key("read", "content")
     history = await api.call("GET", f"/tasks/{(await tasks(api))['trip']['id']}/steps?bodies=true")
     assert history["input"] == {"to": "Lisbon"}
+
+
+@served
+async def test_move_keeps_a_received_failure_out_of_a_bulk_retry(api, move):
+    taken = await start_step(api, await locate(api))
+    await end(api, taken, "nack", retry=False)
+    await post(api, f"/tasks/{taken['taskId']}/receive-failure")
+    await move(api)
+    assert (await post(api, "/failed-tasks/retry"))["leftOut"] == 1
+
+
+@served
+async def test_move_keeps_the_owner_of_a_once_result_and_of_each_named_group(api, move):
+    async def join_groups(where):
+        group = {"parentScopeId": where["scopeId"], "mailboxId": where["mailboxId"], "condition": "ALL_TERMINAL"}
+        owners = [{"ownerKey": key, "ownerId": f"tsk_{key}", "fingerprint": key} for key in ("acme", "globex")]
+        joined = [await post(api, "/task-groups", group | owner, name="seats", ownerOnly=True) for owner in owners]
+        return [each["created"] for each in joined]
+
+    where = await locate(api)
+    taken = await start_step(api, where)
+    key = {"scopeId": where["scopeId"], "key": "seat"}
+    held = await post(
+        api, "/once/acquire", key, holder="a", holderSession="s", ownerKey="trip", ownerId=taken["taskId"]
+    )
+    await post(api, "/once/complete", key, token=held["token"])
+    assert await join_groups(where) == [True, True]
+    await move(api)
+    where = await locate(api)
+    assert await join_groups(where) == [False, False]
+    await api.call("PATCH", f"/mailboxes/{where['mailboxId']}", {"onFailure": "UNDO"})
+    await end(api, await admit(api, where), "nack", retry=False)
+    run = await api.call("PUT", "/runs/runstate.hooks", {})
+    hook_queue = await api.call("PUT", "/mailboxes/by-name/q.on_failure", {})
+    api.replica.advance(1)
+    await end(api, await admit(api, {"scopeId": run["id"], "mailboxId": hook_queue["id"]}))
+    api.replica.advance(1)
+    assert (await api.call("GET", f"/once?scopeId={where['scopeId']}&key=seat"))["state"] == "OPEN"

@@ -8,6 +8,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, NonRetryableError, TaskFailedError, use
+from runstate._operations.durable.history.upcast import Origin
 from tests.sdk.support.workers import serving
 
 
@@ -210,10 +211,18 @@ def test_job_that_is_sent_again_after_its_ttl_gets_a_new_gather(client, name, ca
     assert not caplog.text
 
 
-def test_job_that_gets_the_gather_of_another_job_warns_once(client, name, caplog):
+def test_each_job_has_its_own_named_gather_whatever_its_inputs(client, name):
     steps = Steps(client, name, ())
-    request = client.queue(name, lambda _: steps.queue.gather([0], name="corpus"))
+    request = client.queue(name, lambda customer: steps.queue.gather([customer // 2], name="sources"))
     with serving(client):
-        assert [request(question) for question in range(3)] == [[0]] * 3
+        assert [request(customer) for customer in range(3)] == [[0], [0], [1]]
+    assert steps.calls == {0: 2, 1: 1}
+
+
+def test_parked_job_of_an_earlier_format_still_joins_the_named_gather_of_another_job(client, name, monkeypatch):
+    monkeypatch.setattr(Origin, "shares_named_gathers", True)
+    steps = Steps(client, name, ())
+    request = client.agent(name, lambda _: steps.queue.gather([0], name="corpus"))
+    with serving(client):
+        assert [request(customer) for customer in range(2)] == [[0], [0]]
     assert steps.calls == {0: 1}
-    assert caplog.text.count("gather 'corpus'") == 1
