@@ -107,7 +107,7 @@ async def notify(customer: str, text: str) -> None:
     print(f"mail to {customer}: {text}", flush=True)  # stands for a mail service
 
 
-@research.on_failure
+@research.on_failure(undo=False)
 async def apologize(failure: runstate.Failure[ChatMessage]) -> None:
     """Tell a customer who may have left the page. One who has clicked Stop already knows."""
     if failure.state == "failed":

@@ -1,6 +1,7 @@
 """A queue's `on_failure` hook learns of each job that ends without success, and can undo its steps."""
 
 import asyncio
+import logging
 import threading
 import time
 from dataclasses import dataclass
@@ -273,7 +274,7 @@ def test_worker_that_has_stopped_a_cancelled_job_lets_the_hook_start_before_the_
         await asyncio.Event().wait()
 
     queue = client.agent(name, book, lease="10m")
-    queue.on_failure(told.append)
+    queue.on_failure(told.append, undo=False)
     with serving(client):
         job = queue.send("LH 400")
         wait_for(lambda: job.status().state == "running")
@@ -320,7 +321,7 @@ def test_failed_hook_is_listed_and_blocks_the_retry_until_it_has_succeeded(clien
 def test_worker_of_only_a_hook_outlasts_the_run_of_the_hooks_but_not_its_own(client, name):
     told = []
     book = client.agent(name, lambda _: None)
-    book.on_failure(lambda failure: told.append(failure.input))
+    book.on_failure(lambda failure: told.append(failure.input), undo=False)
     worker = threading.Thread(target=client.serve, kwargs={"queues": [book.hook]}, daemon=True)
     worker.start()
     for flight in ("first", "second"):
@@ -334,7 +335,7 @@ def test_worker_of_only_a_hook_outlasts_the_run_of_the_hooks_but_not_its_own(cli
 
 def test_purge_names_the_hook_that_has_no_worker(client, name):
     book = client.agent(name, lambda _: None)
-    book.on_failure(print)
+    book.on_failure(print, undo=False)
     request = client.child("request")
     with runstate.use(request):
         book.send("LH 400")
@@ -361,28 +362,67 @@ def test_change_of_undo_needs_setup_and_old_code_then_leaves_the_undo_to_new_cod
     assert "defines it without undo=True" in str(failed)
 
 
-def test_bulk_retry_can_leave_out_sub_agents(client, name):
+@pytest.mark.parametrize("how", ["call", "gather"])
+@pytest.mark.parametrize("durable", [True, False])
+def test_bulk_retry_leaves_out_only_the_sub_agents_whose_failure_a_lead_has_received(
+    client, name, caplog, how, durable
+):
     def handle(role):
         if role == "lead":
+            queue.send("receipt")
             with pytest.raises(TaskFailedError):
-                queue.gather(["member"])
+                queue("flight") if how == "call" else queue.gather(["flight"], need=1)
         raise NonRetryableError(role)
 
-    queue = client.agent(name, handle)
+    queue = client.queue(name, handle, durable=durable)
     with serving(client):
-        job = queue.send("lead")
-        wait_for(lambda: has_failed(job))
+        queue.send("lead")
+        wait_for(lambda: len(queue.failed()) == 3)
     assert queue.retry_failed(skip_sub_agents=True) == 1
-    assert [each.input for each in queue.failed()] == ["member"]
+    with caplog.at_level(logging.INFO, "runstate"):
+        assert queue.retry_failed() == 1
+    assert "retried 1, left out 1 that" in caplog.text
+    assert [each.input for each in queue.failed()] == ["flight"]
+    assert queue.retry_failed(skip_sub_agents=False) == 1
+
+
+@pytest.mark.parametrize("how", ["once", "stacked once", "once in a step", "named gather"])
+def test_retry_after_an_undo_repeats_the_stored_work_of_its_job_and_no_other(client, name, how):
+    done = []
+    fares = client.once(lambda: done.append("fares"), name="fares")
+    seats = client.queue(f"{name} seats", done.append)
+    reserve = {
+        "once": client.once(done.append, name="reserve"),
+        "stacked once": client.once(client.slots(name, max=1)(lambda seat: done.append(seat)), name="stacked"),
+        "once in a step": step(lambda seat: client.once(done.append, name="inner")(seat), name="reserve"),
+        "named gather": lambda seat: seats.gather([seat], name="seats"),
+    }[how]
+
+    def handle(seat):
+        fares()
+        reserve(seat)
+        if "released" not in done:
+            raise NonRetryableError("the bank is down")
+
+    book = client.agent(name, handle)
+    book.on_failure(lambda _: done.append("released"), undo=True)
+    fares()
+    with serving(client):
+        job = book.send("14A")
+        wait_for(lambda: "released" in done and hook_of(client, job) is None)
+        job.retry().result(HANG_SECONDS)
+    assert done == ["fares", "14A", "released", "14A"]
 
 
 def test_invalid_definitions_are_refused(client, name):
     book = client.agent(name, lambda _: None)
-    book.on_failure(print)
+    book.on_failure(print, undo=False)
     for problem, define in {
         "has no handler": lambda: client.agent("other").on_failure(print),
         "has no steps to undo": lambda: client.queue("other", lambda _: None).on_failure(print, undo=True),
-        "already has the hook": lambda: book.on_failure(repr),
+        "already has the hook": lambda: book.on_failure(repr, undo=False),
+        "Pass undo=True if": lambda: client.agent("other", lambda _: None).on_failure(print),
+        "and undo=False otherwise": lambda: client.queue("other", lambda _: None, durable=True).on_failure(print),
         "is a hook itself": lambda: book.hook.on_failure(print),
         "ttl= does not apply": lambda: book.on_failure(print, ttl="1h"),
         "gets its jobs from the cluster": lambda: book.hook.send("tsk_1"),

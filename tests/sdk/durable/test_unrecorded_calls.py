@@ -125,7 +125,7 @@ def test_a_failure_hook_without_a_model_call_is_not_reported(scene, meter, warne
 
     meter.instrument("http://provider.test")
     queue = scene.deploy(program, attempts=1)
-    queue.on_failure(lambda failure: scene.effects.append(failure.state))
+    queue.on_failure(lambda failure: scene.effects.append(failure.state), undo=False)
     queue.send("ticket")
     with serving(scene.client):  # which lets the hook's job finish
         wait_for(lambda: scene.effects == ["failed"])

@@ -61,7 +61,7 @@ def define(notified, undone):
     if PHASE == "park":
         client.setup(queues={notified.name: {"attempts": OPTIONS["attempts"], "on_failure": "notify"}})
     else:
-        notified.on_failure(native(notify), **OPTIONS)
+        notified.on_failure(native(notify), undo=False, **OPTIONS)
 
 
 def cancel(job):

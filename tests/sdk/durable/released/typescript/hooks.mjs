@@ -50,7 +50,7 @@ async function undo(failure) {
 /** The first worker lacks the code of one hook, whose job therefore waits. */
 export async function defineHooks(notified, undone) {
   undone.onFailure(undo, { undo: true, ...OPTIONS, ...REPLAY });
-  if (PHASE === 'resume') notified.onFailure(notify, OPTIONS);
+  if (PHASE === 'resume') notified.onFailure(notify, { undo: false, ...OPTIONS });
   else await client.setup({ queues: { notified: { attempts: OPTIONS.attempts, onFailure: 'notify' } } });
 }
 
