@@ -52,7 +52,7 @@ time_zone totals traceparent transient turn type uncharged undelivered under unh
 unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
 build decline declined_by declined_head_id error_source leftovers needs_build other_bytes recorded_by refuses_copies
 failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans skip_sub_agents undo undoes
-undone unstreamed input_hash same_submission estimated_cost
+undone unstreamed input_hash same_submission estimated_cost failure_received owner_only received
 """
 
 _KINDS = {
@@ -135,6 +135,7 @@ _KINDS_BY_SOURCE = {
     "stream_copies": {"chunk": Kind.PUBLIC},
     "streams": _STREAM_KINDS,
     "tasks": _HISTORY_KINDS | {"queue": Kind.PUBLIC},
+    "undone_tasks": {"owner": Kind.PUBLIC},
     "tombstones": {"key_digest": Kind.PUBLIC},
     "unparkings": {"until": Kind.PUBLIC},
     "wait_reports": {"key": Kind.PUBLIC},
