@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.state.refusing import failing_job
-from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime import money
-from runstate._runtime.checking import refuse_in_check
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
 from runstate.llm.nesting import sending_for
 from runstate.llm.refusals import before_sending, was_not_sent
+from runstate.llm.unrecorded import require_step
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Outcome, Usage
 from runstate.units import Amount, Duration, check_count, parse_duration
 
@@ -81,19 +78,7 @@ class MeteredCall:
         if self._entered:
             raise ConfigError("meter.call: its result covers one call; use a new meter.call(...) for each block")
         self._entered = True
-        refuse_in_check("uses meter.call")
-        routine = ROUTINE.get()
-        if (
-            routine is not None
-            and routine.number == HANDLER
-            and not routine.execution.store.origin.has_bare_meter_calls
-        ):
-            with before_sending():
-                raise failing_job(
-                    f"{self._ticket.account.label}: a durable job does not record meter.call, so each replay would pay "
-                    "again. Move it into a @runstate.step that returns the response."
-                )
-        self._ticket.account.warn_if_unrecorded("meter.call")
+        require_step(self._ticket.account, "meter.call")
 
     def _close(self, error: BaseException | None) -> None:
         self._open = False

@@ -15,6 +15,7 @@ from runstate.errors import ConfigError
 from runstate.llm.adapters.clients import library_of, make_transport
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.servers import check_url
+from runstate.llm.unrecorded import require_step
 from runstate.signals import Flag, call_in
 
 
@@ -78,9 +79,7 @@ class Endpoint[T]:
     def _start(self) -> None:
         if self._entered:
             raise ConfigError("endpoint: its result covers one block; call meter.endpoint(...) again for each block")
-        self._metering.account.warn_if_unrecorded(
-            "meter.endpoint", "call meter.instrument() for an agent in this process"
-        )
+        require_step(self._metering.account, "meter.endpoint", "call meter.instrument() for an agent in this process")
         with outside_history():
             self._entered = True
             context = copy_context()  # with the current run and job, for every request

@@ -19,6 +19,7 @@ from runstate.llm.formats.base import Format
 from runstate.llm.formats.fields import at, object_at, parse
 from runstate.llm.formats.rate_limits import rate_limited
 from runstate.llm.refusals import before_sending
+from runstate.llm.unrecorded import require_step
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN
 
 _SERVICE = "bedrock-runtime"
@@ -81,9 +82,10 @@ class _Hooks:
             content = request.data = content.read()
         with before_sending():
             api = self._metering.api_of(url.netloc, unquote(url.path), content)
-            if api is None:
-                return
-            self._metering.account.warn_if_unrecorded("a call of a boto3 client", "pass record=True to meter.attach")
+        if api is None:
+            return
+        require_step(self._metering.account, "a call of a boto3 client", "pass record=True to meter.attach")
+        with before_sending():
             headers = {name.lower(): value for name, value in request.headers.items()}
             ticket = self._metering.ticket(api, request.url, object_at(parse(content)), content, headers)
             ticket.acquire()

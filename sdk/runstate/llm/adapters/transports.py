@@ -23,8 +23,10 @@ from runstate.llm.adapters.request_identity import identify
 from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.formats.media import is_media_path, read_request
 from runstate.llm.nesting import is_in_block, is_instrumented_by, sending_for
+from runstate.llm.paid import is_paid_post
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
+from runstate.llm.unrecorded import require_step
 from runstate.verbs.owners import check_job, warn_if_late, warn_if_unrecorded
 
 
@@ -64,8 +66,13 @@ class _Transport:
         return RecordedCall(routine, self._http, identity, request, body, prepare, blocking=blocking)
 
     def _note_unrecorded(self, request: Any) -> None:
-        if ROUTINE.get() is not None and (effect := requests.effect_of(request.method, request.url.path)):
-            alternative = "" if self._metering.records else "pass its server's URL to instrument()"
+        url = request.url
+        if ROUTINE.get() is None or not (effect := requests.effect_of(request.method, url.path)):
+            return
+        alternative = "" if self._metering.records else "pass its server's URL to instrument()"
+        if request.method == "POST" and is_paid_post(url.host, url.path):
+            require_step(self._metering.account, effect, alternative)
+        else:
             self._metering.account.warn_if_unrecorded(effect, alternative)
 
     def _exchange(self, request: Any) -> Exchange | None:

@@ -2,6 +2,7 @@
 
 import { BudgetExceededError, ConfigError, NotFoundError } from '../errors.js';
 import type { Hold } from '../operations/billing/holds.js';
+import { HANDLER } from '../operations/durable/history/rules.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
@@ -17,6 +18,7 @@ import { Estimator, type TokenEstimate } from './estimates.js';
 import { type Limits, unitsOf } from './limits.js';
 import { undated } from './model-names.js';
 import type { Price, Prices } from './prices.js';
+import { finalRefusal } from './refusals.js';
 import { explainRefusal, explainUnlimited, WaitCheck } from './reservations.js';
 import { forgetStored } from './stored-limits.js';
 import { type BillingTerms, Ticket } from './ticket.js';
@@ -101,6 +103,19 @@ export class Accountant {
       `a durable job does not record ${what}, so each restart repeats it; move it into a step that has no further ` +
       `step or wait after it${alternative && ', or '}${alternative}`;
     routines.getStore()?.warnIfReplayed(what, () => this.warnOnce(message));
+  }
+
+  /** Like `warnIfUnrecorded`, for a paid call. Outside a step, it throws `ConfigError` and fails the job. */
+  requireStep(what: string, alternative = ''): void {
+    refuseInCheck(`uses ${what}`);
+    const routine = routines.getStore();
+    if (routine?.number === HANDLER && !routine.execution.store.origin.hasBareMeterCalls) {
+      throw finalRefusal(
+        `${this.label}: a durable job does not record ${what}, so each replay would pay again. Move it into a step that ` +
+          `returns the response${alternative && ', or '}${alternative}.`,
+      );
+    }
+    this.warnIfUnrecorded(what, alternative);
   }
 
   /** Returns whether any call is charged money. This may ask the cluster. */

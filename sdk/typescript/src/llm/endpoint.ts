@@ -36,7 +36,7 @@ export async function withEndpoint<T>(
   fn: (local: ProviderUrls) => T,
 ): Promise<Awaited<T>> {
   const checked = mapUrls(providers, checkUrl);
-  accountant.warnIfUnrecorded('meter.endpoint', 'call meter.instrument() for an agent in this process');
+  accountant.requireStep('meter.endpoint', 'call meter.instrument() for an agent in this process');
   const forwarder = outsideHistory(() => new Forwarder(accountant, send));
   const origin = await forwarder.listen();
   endpoints.add(origin);

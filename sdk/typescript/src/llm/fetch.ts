@@ -199,7 +199,7 @@ class Exchange {
     const body = (this.#body = objectAt(parse(content)));
     const identity = api !== undefined && isSet(body) ? identify(api, this.#path, body) : undefined;
     if (api === undefined || identity === undefined) {
-      noteUnrecorded(this.accountant, 'POST', this.#path);
+      if (!this.#isPaid) noteUnrecorded(this.accountant, 'POST', this.#path);
       return this.run();
     }
     warnIfLate(routine.execution);
@@ -310,6 +310,7 @@ class Exchange {
   /** Like `#admit`, for a paid request to another API. Only some for images and audio can be charged. */
   async #admitPaid(): Promise<Admitted | undefined> {
     const { accountant, settings } = this;
+    if (this.#isPaid) accountant.requireStep(effectOf('POST', this.#path)!);
     const media = isMediaPath(this.#path) ? await this.#readMedia() : undefined;
     if (media === undefined) return void this.#checkUnmetered(await accountant.hasBudget());
     const { api, fields, ceiling } = media;

@@ -6,11 +6,8 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import type { Amount } from '../money.js';
-import { HANDLER } from '../operations/durable/history/rules.js';
 import { interruptible } from '../operations/durable/state/regions.js';
-import { routines } from '../operations/durable/state/routines.js';
 import { currentJob } from '../operations/job-context.js';
-import { refuseInCheck } from '../runtime/checking.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
 import { type ProviderUrls, withEndpoint } from './endpoint.js';
@@ -22,7 +19,7 @@ import { hookLangChain } from './langchain.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { sendingFor } from './nesting.js';
 import { Prices, type PricesEntry } from './prices.js';
-import { finalRefusal, unsent } from './refusals.js';
+import { unsent } from './refusals.js';
 
 const OPTIONS = [
   'budgets',
@@ -241,7 +238,7 @@ export class Meter {
     const outputLimit = maxOutputTokens === undefined ? undefined : checkCount(maxOutputTokens, 'maxOutputTokens', 0);
     const demand = { model, inputTokens, inputBound: inputTokens, outputLimit, choices: 1 };
     const admission = { timeoutMs: this.#timeoutMs ?? defaultTimeoutMs(), signal };
-    this.#requireStep();
+    this.#accountant.requireStep('meter.call');
     const markUnsent = (error: unknown): never => {
       const isShared =
         error instanceof StoppedError || [signal, currentJob()?.signal].some((each) => each?.reason === error);
@@ -254,18 +251,6 @@ export class Meter {
         runMetered(fn, ticket),
       );
     });
-  }
-
-  #requireStep(): void {
-    refuseInCheck('uses meter.call');
-    const routine = routines.getStore();
-    if (routine?.number === HANDLER && !routine.execution.store.origin.hasBareMeterCalls) {
-      throw finalRefusal(
-        `${this.#accountant.label}: a durable job does not record meter.call, so each replay would pay again. Move it ` +
-          'into a step that returns the response.',
-      );
-    }
-    this.#accountant.warnIfUnrecorded('meter.call');
   }
 }
 
