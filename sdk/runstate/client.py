@@ -27,6 +27,7 @@ from runstate.verbs.budget import BudgetVerbs
 from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
 from runstate.verbs.durable.asking import QuestionVerbs
+from runstate.verbs.implicit_steps import current_facts
 from runstate.verbs.once.decorator import OnceFunction, once
 from runstate.verbs.owners import UseBlock
 from runstate.verbs.queues.decorators import QueueVerbs
@@ -160,7 +161,7 @@ class Runstate(
         Args:
             name: A label for display. Other processes cannot join the child by this name.
             key: A string, integer or UUID, such as a request's ID. The same parent and key give the same child in any
-                process, even after it has ended. By default, the child is new.
+                process, even after it has ended. By default, the child is new, except in the replay of a durable job.
             tags: Up to 8 names and values that filter runs and group spending. They cannot change, and descendants
                 inherit them.
             deadline: When the child ends, in the same forms as for `run`. By default, it has no deadline of its own.
@@ -169,7 +170,11 @@ class Runstate(
             ConfigError: An argument is invalid.
             ConflictError: On first use, the child with this key lacks one of the `tags`.
         """
-        return self._in(Run(self._space, name, deadline, self._run.current(), key_and_tags=key_and_tags(key, tags)))
+        parent = self._run.current()
+        fields = key_and_tags(key, tags)
+        if key is None and (facts := current_facts()) is not None:
+            fields = {**fields, "key": f"runstate:{facts.key('child', parent.path, name, fields)}", "sharesCap": True}
+        return self._in(Run(self._space, name, deadline, parent, key_and_tags=fields))
 
     def run_id(self) -> str:
         """Return the ID of the run, joining it first if necessary.

@@ -32,7 +32,6 @@ async def n7(task):
 RULES = [
     ("Only a job that was sent", "result()", "send(agent(effect()), result())"),
     ("Decide a race", "race(agent(ask()), agent(ask()))", "race(agent(ask()), agent(ask()), in_step=True)"),
-    ("Each replay makes a new run", "run(once(), is_keyless=True)", "run(once())"),
     ("Do not hold a slot", "limited(ask())", "limited(ask(), by='queue')"),
     ("Put work that runs beside a wait", "parallel(delay(), ask())", "parallel(step(delay()), ask())"),
     ("Limit a wait", "own_timeout(ask(), in_step=True)", "own_timeout(model(), in_step=True)"),

@@ -1,14 +1,16 @@
-"""Send a job or a message. In a durable job that is a step, so a replay sends nothing again."""
+"""Make the SDK's own requests so that a replay does not repeat them. Sending a job or a message is a step for that."""
 
 from __future__ import annotations
 
+import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from runstate._operations.durable.engine.calls import run_blocking
 from runstate._operations.durable.flows import Step, run_step
+from runstate._operations.durable.history.facts import Facts
 from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._runtime.loop import run_async, run_sync
 from runstate.keys import hash_args
@@ -60,14 +62,18 @@ class Sending(_ImplicitStep[T]):
 
     Attributes:
         request: Sends it on the private loop, given the key by which the cluster recognizes a repeated step, or "".
+        recipient: The ID with which the job's handle was made.
     """
 
     request: Callable[[str], Coroutine[Any, Any, T]]
+    recipient: str = ""
 
     def _request(self) -> Coroutine[Any, Any, T]:
         return self.request("")
 
     def _step(self, routine: Routine, identity: str, *, blocking: bool) -> Step:
+        if not routine.execution.store.origin.omits_recipients:
+            identity = hash_args([identity, routine.results.name_of(self.recipient)])
         return Step(self.name, identity, lambda key: _run(self.request(hash_args([key])), blocking=blocking))
 
 
@@ -106,6 +112,32 @@ class JobSending(_ImplicitStep[T]):
             after_import=lambda recorded: _run(find(recorded), blocking=blocking),
             sent_job=lambda sent: str(sent[0]),
         )
+
+
+def current_facts() -> Facts | None:
+    """Return the facts of the caller's routine, if it is in a durable job that records them."""
+    routine = ROUTINE.get()
+    return None if routine is None or routine.execution.store.origin.lacks_facts else routine.facts
+
+
+async def unless_recorded(
+    run: Run,
+    identity: Sequence[Any],
+    request: Callable[[], Coroutine[Any, Any, T]],
+    *,
+    blocking: bool,
+    at_once: bool = False,
+) -> T:
+    """Make a request on the private loop, unless its result is a fact. `at_once` does not wait for the next record."""
+    if (facts := current_facts()) is None:
+        return await _run(request(), blocking=blocking)
+    call, text = facts.match(run.path, *identity)
+    if text is not None:
+        recorded: T = json.loads(text)
+        return recorded
+    result = await _run(request(), blocking=blocking)
+    (facts.record if at_once else facts.keep)(call, result)
+    return result
 
 
 async def _run(work: Coroutine[Any, Any, T], *, blocking: bool) -> T:

@@ -241,6 +241,15 @@ class Run:
         return None if info is None else info.id
 
     @property
+    def path(self) -> list[str | None]:
+        """What identifies it in a history, without a request. Unlike its ID, that survives an import."""
+        if self.parent is not None:
+            return [*self.parent.path, self._key_and_tags.get("key", self.transient_id)]
+        if self._existing is not None:
+            return [self._existing.name, self._existing.key]
+        return [self._id or self.name or self.space.session.config.run, None]
+
+    @property
     def _reopens(self) -> bool:
         """Whether the client can open this run after it has ended."""
         return self._id is not None or "key" in self._key_and_tags

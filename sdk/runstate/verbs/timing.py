@@ -19,19 +19,26 @@ from datetime import UTC, datetime
 from typing import Any
 
 from runstate._operations.barriers import arrive, create_barrier, wait_released
+from runstate._operations.durable.engine.calls import run_blocking
+from runstate._operations.durable.state.routines import ROUTINE
+from runstate._operations.job_context import JOB
 from runstate._operations.timers import arm, wait_fired
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import parse_moment
 from runstate.errors import ConfigError, ConflictError
-from runstate.keys import check_name
+from runstate.keys import NAME_CHARACTERS, check_name, hash_args
 from runstate.units import Duration, check_count, parse_duration
+from runstate.verbs.implicit_steps import current_facts, unless_recorded
+from runstate.verbs.queues.job_keys import count_call
 from runstate.verbs.runs import Run, Verbs
 
 _keys_in_use: set[tuple[int, str, str]] = set()  # process ID, barrier and arrival key of each waiting call
 
 
-async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime | str | None) -> None:
+async def _sleep(
+    run: Run, name: str, duration: Duration | None, until: datetime | str | None, *, blocking: bool
+) -> None:
     check_name(name, "sleep")
     if (duration is None) == (until is None):
         raise ConfigError("sleep: pass exactly one of a duration and until=")
@@ -43,6 +50,23 @@ async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime
         when = {"at": parse_moment(until, "until").isoformat()}
     if is_checking():  # it ends at the last record, so the job has slept already
         return
+    timer_name = _timer_name(run, name)
+    with run.monitor():
+        await unless_recorded(run, ["sleep", name], lambda: _wait(run, timer_name, when), blocking=blocking)
+
+
+def _timer_name(run: Run, name: str) -> str:
+    """In a job, each call has its own timer, which the job's next attempt finds again."""
+    if (facts := current_facts()) is not None:
+        call = facts.key("sleep", run.path, name)
+    elif JOB.get() is not None and ROUTINE.get() is None:
+        call = hash_args([name, count_call(hash_args(["sleep", name]))])
+    else:
+        return name
+    return f"{name[: NAME_CHARACTERS - len(call) - 1]}#{call}"
+
+
+async def _wait(run: Run, name: str, when: dict[str, Any]) -> None:
     timer = await arm(run.space, (await run.join()).id, name, when)
     await wait_fired(run.space, timer["id"], math.inf)
 
@@ -87,8 +111,8 @@ class TimingVerbs(Verbs):
         """Sleep on a durable timer. After a restart, the same call sleeps only for the remaining time.
 
         Args:
-            name: The timer's name, unique in the run. All callers with this name wake together, and later calls return
-                immediately.
+            name: The timer's name. In a job, each call has its own timer. Elsewhere, all callers with this name in the
+                run wake together, and later calls return immediately.
             duration: The time to sleep, in seconds or as a string such as `"10m"`. Rounded up to whole seconds.
             until: The time to wake, instead of `duration`: a `datetime`, or a timestamp with a time zone such as
                 `"2030-01-31T09:00:00Z"`. A naive `datetime` is in local time.
@@ -98,13 +122,11 @@ class TimingVerbs(Verbs):
             StoppedError: The run ended before the timer fired.
             ConflictError: The timer was cancelled during the sleep.
         """
-        with (run := self._run.current()).monitor():
-            run_sync(_sleep(run, name, duration, until))
+        run_blocking(_sleep(self._run.current(), name, duration, until, blocking=True))
 
     async def asleep(self, name: str, duration: Duration | None = None, *, until: datetime | str | None = None) -> None:
         """Async version of `sleep`."""
-        with (run := self._run.current()).monitor():
-            await run_async(_sleep(run, name, duration, until))
+        await _sleep(self._run.current(), name, duration, until, blocking=False)
 
     def together(self, name: str, count: int, *, timeout: Duration | None = None) -> None:
         """Wait at a barrier until `count` workers have arrived. After the release, calls return immediately.

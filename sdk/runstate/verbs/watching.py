@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Any
 
+from runstate._operations.durable.engine.calls import run_blocking
 from runstate._operations.durable.state.routines import keeping_busy
 from runstate._operations.event_stream import (
     WAIT_SECONDS,
@@ -26,6 +28,7 @@ from runstate.handles.diagnostics import RunDetails, fetch_run_details
 from runstate.handles.events import BlockingEventsAPI, join_types
 from runstate.verbs.durable.fake_job import fake_routine
 from runstate.verbs.events import RunEvent, emit, event_fields, run_event
+from runstate.verbs.implicit_steps import unless_recorded
 from runstate.verbs.owners import check_run
 from runstate.verbs.runs import Run, Verbs
 
@@ -186,7 +189,8 @@ class WatchVerbs(Verbs):
         """Add an application event to the run, and return its cursor.
 
         In a queue handler, the event also names the job, and `Job.status` shows the latest one. Each event is a
-        replicated write, so use it for progress, not for every token of a stream.
+        replicated write, so use it for progress, not for every token of a stream. The replay of a durable
+        job does not add it again.
 
         Args:
             type: Up to 64 letters, digits, `_`, `:` and `-`, starting with a letter.
@@ -201,17 +205,18 @@ class WatchVerbs(Verbs):
         Example:
             runstate.emit("progress", {"read": 3, "total": 8})
         """
-        if (fake := fake_routine()) is not None:
-            return fake.emit(event_fields(type, data))
-        with (run := check_run(self._run.current(), "emit")).monitor(), keeping_busy("emit"):
-            return run_sync(emit(run, event_fields(type, data)))
+        return run_blocking(self._emit(event_fields(type, data), blocking=True))
 
     async def aemit(self, type: str, data: object = None) -> str:
         """Async version of `emit`."""
+        return await self._emit(event_fields(type, data), blocking=False)
+
+    async def _emit(self, fields: dict[str, Any], *, blocking: bool) -> str:
         if (fake := fake_routine()) is not None:
-            return fake.emit(event_fields(type, data))
+            return fake.emit(fields)
         with (run := check_run(self._run.current(), "emit")).monitor(), keeping_busy("emit"):
-            return await run_async(emit(run, event_fields(type, data)))
+            identity = ["emit", fields["type"], fields["payload"]]
+            return await unless_recorded(run, identity, lambda: emit(run, fields), blocking=blocking, at_once=True)
 
     def status(self) -> RunStatus:
         """Return the run's state, its workers and its waiters. This also works after the run has ended."""

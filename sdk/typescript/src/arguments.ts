@@ -12,7 +12,7 @@ export interface Abortable {
   signal?: AbortSignal | undefined;
 }
 
-const NAME_CHARACTERS = 256;
+export const NAME_CHARACTERS = 256;
 
 /** Formats a value for an error message. */
 export function show(value: unknown): string {

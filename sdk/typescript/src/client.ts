@@ -42,6 +42,7 @@ import {
   type StepResult,
 } from './verbs/durable/steps.js';
 import { emit, runEvents, type RunEvents } from './verbs/events.js';
+import { currentFacts } from './verbs/implicit-steps.js';
 import type { Question } from './verbs/jobs.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import type { QuestionsOptions } from './verbs/questions.js';
@@ -410,7 +411,8 @@ export class Runstate implements AsyncDisposable {
   /**
    * Sleeps on a durable timer. After a restart, the same call sleeps only for the remaining time.
    *
-   * @param name The timer's name in the run. All callers with this name wake together, and later calls return at once.
+   * @param name The timer's name. In a job, each call has its own timer. Elsewhere, all callers with this name in the run
+   * wake together, and later calls return at once.
    * @param duration Rounded up to whole seconds.
    */
   sleep(name: string, duration: Duration, options?: Abortable): Promise<void>;
@@ -455,13 +457,21 @@ export class Runstate implements AsyncDisposable {
   /**
    * Returns a client for a child of the current run, which is created on first use. That client ignores `use`.
    *
-   * `name` is only a label. Each call gives a new child, unless it has the `key` of an earlier one.
+   * `name` is only a label. Each call gives a new child, unless it has the `key` of an earlier one, or a durable job
+   * replays it.
    *
    * @example
    * const request = runstate.child('request', { key: requestId, tags: { customer: 'acme' } });
    */
   child(name?: string, options: ChildOptions = {}): Runstate {
-    return Runstate.#view(new Run(this.#space, childOrigin(name, options), this.#current));
+    const parent = this.#current;
+    let origin = childOrigin(name, options);
+    const facts = currentFacts();
+    if (facts !== undefined && origin.key === undefined) {
+      const key = `runstate:${facts.key('child', parent.path, name ?? null, origin.tags ? { tags: origin.tags } : {})}`;
+      origin = { ...origin, key, sharesCap: true };
+    }
+    return Runstate.#view(new Run(this.#space, origin, parent));
   }
 
   /**
@@ -558,7 +568,8 @@ export class Runstate implements AsyncDisposable {
   /**
    * Adds an event to the current run, and returns its cursor. In a handler, it also becomes the job's latest event.
    *
-   * Each event is one write, so use it for progress and not for every token.
+   * Each event is one write, so use it for progress and not for every token. The replay of a durable job does not add it
+   * again.
    *
    * @param type A name without a dot, such as `'progress'`.
    * @param data A JSON object of at most 4,096 bytes.

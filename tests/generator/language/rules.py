@@ -52,8 +52,6 @@ def _broken_by(node, above, mode):
             yield "Only a job that was sent has a result."
         case "race" if mode == "threads" and not node["in_step"]:
             yield "Decide a race between threads inside a step."
-        case "once" if any(each.get("is_keyless") for each in above):
-            yield "Each replay makes a new run without a key, which has its own `once` results."
         case "own-timeout":
             yield from _broken_by_timeout(node, inside, mode)
         case "catch":

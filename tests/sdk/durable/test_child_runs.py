@@ -1,4 +1,4 @@
-"""A child run without a key is new at each replay, but the jobs that a durable job has sent to it are not."""
+"""In a history without facts, a child run without a key is new at each replay, but the jobs in it are not."""
 
 from contextlib import suppress
 
@@ -6,12 +6,18 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
+from runstate._operations.durable.history.upcast import Origin
 from runstate._runtime.loop import run_sync
 from runstate.verbs.queues.queue import Queue
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("short_timers")
+
+
+@pytest.fixture(autouse=True)
+def older_history(monkeypatch):
+    monkeypatch.setattr(Origin, "lacks_facts", True)
 
 
 def wait_for_pause(scene, agents):

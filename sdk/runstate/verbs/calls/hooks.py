@@ -57,6 +57,7 @@ class CallHooks:
         tracker: Tracks whether the user's function ran. Set before `begin`.
         covers_streams: Whether a stream that the function returns delays `end` until the stream ends.
         begun: Whether `tracker` is set and the work of `begin` is done, so that the call skips it.
+        recorded: The result that the history of a durable job has for the call, which then does not begin.
         has_ending: False if `end`, `fail` and `abandon` do nothing, so that they may be skipped.
         serves_others: Whether other callers get the result, so that the work is no part of a durable job's history.
         busy_call: The name of the call, if a durable job's pause lets all of it finish.
@@ -70,6 +71,7 @@ class CallHooks:
     tracker: call_tracking.CallTracker
     covers_streams = False
     begun = False
+    recorded: StoredResult | None = None
     has_ending = True
     serves_others = False
     busy_call = ""
@@ -196,7 +198,7 @@ async def call_with_hooks_async(
         if not hooks.begun:
             hooks.tracker = call_tracking.CallTracker()
             with call_tracking.PREPARING, keeping_busy(hooks.busy_begin):
-                stored = await run_async(scheduler.begin(hooks), _undelivered(hooks, scheduler))
+                stored = hooks.recorded or await run_async(scheduler.begin(hooks), _undelivered(hooks, scheduler))
             if stored is not None:
                 return await hooks.arestore_result(stored.value)
             scheduler.accept()
@@ -275,7 +277,7 @@ def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any], schedul
         if not hooks.begun:
             hooks.tracker = call_tracking.CallTracker()
             with call_tracking.PREPARING, keeping_busy(hooks.busy_begin):
-                stored = run_sync(scheduler.begin(hooks), _undelivered(hooks, scheduler))
+                stored = hooks.recorded or run_sync(scheduler.begin(hooks), _undelivered(hooks, scheduler))
             if stored is not None:
                 return hooks.restore_result(stored.value)
             scheduler.accept()

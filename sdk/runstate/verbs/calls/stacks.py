@@ -16,6 +16,7 @@ from typing import Any
 
 from runstate._operations.background_retry import create_or_undo, end_in_time
 from runstate._operations.call_tracking import CallTracker
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.endings import Ending, end_together
 from runstate._runtime.loop import private_loop
 from runstate._session.lease import Lease
@@ -97,7 +98,7 @@ class Stack(Scheduler):
         assert isinstance(hooks, StackableHooks)
         group = [hooks]
         for layer in () if self._position == self._refused else self._layers[self._position + 1 :]:
-            if layer.has_callbacks:
+            if layer.has_callbacks or (layer.stores_result and ROUTINE.get() is not None):  # its history counts calls
                 break
             try:
                 inner = layer.make(self.run, self._args, self._kwargs)

@@ -7,21 +7,23 @@ In a job, only explicit `attempts` limit the failures, because the job has its o
 
 from __future__ import annotations
 
+import json
 import logging
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, Protocol, overload
 
 from runstate._operations.billing.refusals import quotes_refused_key, refusals_under
 from runstate._operations.consuming.verdicts import classify
+from runstate._operations.durable.engine.calls import run_blocking
 from runstate._operations.durable.state.refusing import failing_job
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings import tools
 from runstate._operations.job_context import JOB
 from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.checking import is_checking, refuse_in_check
-from runstate._runtime.loop import private_loop, run_async, run_sync
+from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report_once
 from runstate._session.lease import Lease
 from runstate._session.retry import retry_transient
@@ -42,6 +44,7 @@ from runstate.verbs.calls.hooks import StackableHooks, StoredResult
 from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext, context
 from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
+from runstate.verbs.implicit_steps import current_facts, unless_recorded
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import CallKey, KeyMaker
 from runstate.verbs.owners import require_run
@@ -115,14 +118,16 @@ def once(
 
     tools.declare(keys.name, getattr(function, "__name__", ""))
 
-    def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, bool]:
-        return _forget(run.current(), keys.key_to_forget(args, kwargs))
+    async def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any], *, blocking: bool) -> bool:
+        current = run.current()
+        call = keys.key_to_forget(args, kwargs)
+        return await unless_recorded(current, ["forget", call.text], lambda: _forget(current, call), blocking=blocking)
 
     def forget(*args: Any, **kwargs: Any) -> bool:
-        return run_sync(forgetting(args, kwargs))
+        return run_blocking(forgetting(args, kwargs, blocking=True))
 
     async def aforget(*args: Any, **kwargs: Any) -> bool:
-        return await run_async(forgetting(args, kwargs))
+        return await forgetting(args, kwargs, blocking=False)
 
     def make(current: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
         if (routine := ROUTINE.get()) is not None:
@@ -175,6 +180,10 @@ class _OnceHooks(StackableHooks):
         self._job = JOB.get()
         self._routine = ROUTINE.get()
         self._is_shared = used_run() is not None and not run.is_used  # called by a request, but in another run
+        self._facts = current_facts()
+        if self._facts is not None:
+            self._call, text = self._facts.match(run.path, "once", key.text, key.fingerprint)
+            self.recorded = None if text is None else StoredResult(json.loads(text))
 
     async def begin(self) -> StoredResult | None:
         await payloads.acheck_store(self._store)
@@ -322,11 +331,18 @@ class _OnceHooks(StackableHooks):
 
     def restore_result(self, value: Any) -> Any:
         data = self._data if self._ran else payloads.unpack(self._store, value, self._run.signal)
+        self._keep(value)
         return self._decode(data)
 
     async def arestore_result(self, value: Any) -> Any:
         data = self._data if self._ran else await payloads.aunpack(self._store, value, self._run.signal)
+        self._keep(value)
         return self._decode(data)
+
+    def _keep(self, value: Any) -> None:
+        """Let a replay get the same result, although it may have expired by then."""
+        if self._facts is not None and self.recorded is None and not self._is_cut_short:
+            self._facts.keep(self._call, value)
 
     def _decode(self, data: Any) -> Any:
         if self._routine is not None:

@@ -43,7 +43,7 @@ class KeyChoice:
     def __init__(self, run: Run, input_key: str) -> None:
         self._run = run
         self._input_key = input_key
-        self._send_id = _count_send(input_key)
+        self._send_id = count_call(input_key)
         self._block = USE.get() if run.is_used else None
 
     async def submit(self, submit: Submit, run: RunInfo, step_id: str) -> Submitted:
@@ -103,15 +103,15 @@ def _nth_key(input_key: str, number: int) -> str:
     return input_key if number == 1 else f"{input_key}-{number}"
 
 
-def _count_send(input_key: str) -> str:
-    """Return what identifies this send in each attempt of the innermost `once` function or job, or "" outside one."""
+def count_call(identity: str) -> str:
+    """Return what identifies this call in each attempt of the innermost `once` function or job, or "" outside one."""
     if (sender := _find_sender()) is None:
         return ""
-    attempt, identity = sender
+    attempt, shared = sender
     with _lock:
         counts = _counts.setdefault(attempt, Counter())
-        counts[input_key] += 1
-        return hash_args([*identity, counts[input_key]])
+        counts[identity] += 1
+        return hash_args([*shared, counts[identity]])
 
 
 def _find_sender() -> tuple[object, list[str]] | None:

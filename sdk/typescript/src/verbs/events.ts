@@ -9,6 +9,7 @@ import { copyPayload } from '../operations/payloads.js';
 import { isChecking } from '../runtime/checking.js';
 import { currentRun } from './current-run.js';
 import { fakeRoutine } from './durable/fake-job.js';
+import { unlessRecorded } from './implicit-steps.js';
 import type { Run } from './runs.js';
 
 const APPLICATION_TYPE = /^[A-Za-z][\w:-]{0,63}$/;
@@ -105,10 +106,11 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
   const fake = fakeRoutine();
   if (fake !== undefined) return fake.emit(type, payload);
   const space = run.space.pin();
-  return run.monitor(async () => {
+  const request = async (): Promise<string> => {
     const { id: scopeId } = await run.join(signal);
     const send = async (delivery?: object): Promise<string> =>
       (await space.call('POST /events', { body: { scopeId, type, payload, ...delivery }, signal })).eventId;
     return callingJob(space)?.delivery.withProof(send) ?? send();
-  });
+  };
+  return unlessRecorded(run, ['emit', type, payload], () => run.monitor(request), { atOnce: true });
 }

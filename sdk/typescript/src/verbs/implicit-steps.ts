@@ -1,17 +1,32 @@
-/** Sends a job or a message. In a durable job that is a step, so a replay sends nothing again. */
+/** Makes the SDK's own requests so that a replay does not repeat them. Sending a job or a message is a step for that. */
 
+import { parse } from '../json.js';
 import { hashArguments } from '../keys.js';
 import { runStep, type Step } from '../operations/durable/flows.js';
+import type { Facts } from '../operations/durable/history/facts.js';
 import { interruptible } from '../operations/durable/state/regions.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { place } from './placement.js';
 import type { Run } from './runs.js';
 
-/** `send` returns JSON. In a step, it gets a key with which the cluster recognizes a repetition. */
-export function sendAsStep<T>(name: string, identity: unknown, send: (key?: string) => Promise<T>): Promise<T> {
+/**
+ * `send` returns JSON. In a step, it gets a key with which the cluster recognizes a repetition.
+ *
+ * @param recipient The ID with which the job's handle was made.
+ */
+export function sendAsStep<T>(
+  name: string,
+  message: unknown,
+  send: (key?: string) => Promise<T>,
+  recipient = '',
+): Promise<T> {
   const routine = routines.getStore();
   if (routine === undefined) return send();
-  const step: Step = { name, identity: hashArguments([name, identity]), run: (key) => send(hashArguments([key])) };
+  let identity = hashArguments([name, message]);
+  if (!routine.execution.store.origin.omitsRecipients) {
+    identity = hashArguments([identity, routine.results.nameOf(recipient)]);
+  }
+  const step: Step = { name, identity, run: (key) => send(hashArguments([key])) };
   return interruptible(() => runStep(routine, step) as Promise<T>);
 }
 
@@ -39,4 +54,26 @@ export function sendJobAsStep<T>(name: string, taskKey: string, job: JobSending<
     sentJob: (sent) => (sent as string[])[0]!,
   };
   return interruptible(() => runStep(routine, step) as Promise<T>);
+}
+
+/** Returns the facts of the caller's routine, if it is in a durable job that records them. */
+export function currentFacts(): Facts | undefined {
+  const routine = routines.getStore();
+  return routine?.execution.store.origin.lacksFacts ? undefined : routine?.facts;
+}
+
+/** Makes a request, unless its result is a fact. `atOnce` does not wait for the next record. */
+export async function unlessRecorded<T>(
+  run: Run,
+  identity: readonly unknown[],
+  request: () => Promise<T>,
+  { atOnce = false } = {},
+): Promise<T> {
+  const facts = currentFacts();
+  if (facts === undefined) return request();
+  const { call, text } = facts.match(run.path, ...identity);
+  if (text !== undefined) return parse(text) as T;
+  const result = await request();
+  facts[atOnce ? 'record' : 'keep'](call, result);
+  return result;
 }

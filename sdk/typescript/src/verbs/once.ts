@@ -9,6 +9,7 @@ import { type Abortable, checkCallback, checkName, checkOptions } from '../argum
 import { mayHaveApplied } from '../codes.js';
 import type { Duration } from '../durations.js';
 import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
+import { parse } from '../json.js';
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
@@ -34,6 +35,7 @@ import type { Begun, CallHooks, Stage } from './calls/hooks.js';
 import { isOwnSignal } from './context.js';
 import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
+import { currentFacts, unlessRecorded } from './implicit-steps.js';
 import { type ContextData, contextData, define, isSecondClosure } from './once-keys.js';
 import { checkOnce } from './owners.js';
 import { type Run, usedRun } from './runs.js';
@@ -90,6 +92,8 @@ interface Settings {
   runSignal: AbortSignal;
   /** Throws if the key no longer matches the arguments. */
   checkArguments(): void;
+  /** Lets a replay get the same result, although it may have expired by then. */
+  keep(sent: unknown): void;
 }
 
 type Target = Pick<Wire<'OnceAcquireRequest'>, 'scopeId' | 'key'>;
@@ -148,17 +152,25 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
       };
       const attempts = ownAttempts ?? (currentJob() ? ATTEMPTS_MAX : 3);
       const shared = usedRun.getStore() !== undefined && !followsUse(home);
+      const facts = currentFacts();
+      const fact = facts?.match(run.path, 'once', `${name}:${id}`);
+      const keep = (sent: unknown): void => facts?.keep(fact!.call, sent);
       const callIn = async (scopeId: string, space: Space, signal: AbortSignal | undefined): Promise<OnceCall> => {
         if (data !== undefined) await checkCoverage(run, data, signal);
         return new OnceCall(
           space,
           call,
           { scopeId, key: `${name}:${id}` },
-          { ...settings, attempts, shared, runSignal: run.signal, checkArguments },
+          { ...settings, attempts, shared, runSignal: run.signal, checkArguments, keep },
         );
       };
+      const recorded = fact?.text;
       return {
-        begin: async (signal) => (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal),
+        isRecorded: recorded !== undefined,
+        async begin(signal) {
+          if (recorded !== undefined) return restore(run.space, parse(recorded), call, run.signal);
+          return (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal);
+        },
         stage: async ({ space, scopeId, signal }) => (await callIn(scopeId, space, signal)).stage(signal),
       };
     },
@@ -168,7 +180,9 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
       const id = identify(this === wrapper ? undefined : this, adapt(args), dataOf(args));
       const run = currentRun(home);
       const signals = [options.signal, splitSignal(args).signal];
-      return withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal, signals.some(isOwnSignal)));
+      return unlessRecorded(run, ['forget', `${name}:${id}`], () =>
+        withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal, signals.some(isOwnSignal))),
+      );
     },
   });
 }
@@ -217,6 +231,19 @@ function takesOneArgument(fn: AnyFunction): boolean {
   return ONE_PARAMETER.test(source) && !ARGUMENTS_OBJECT.test(source);
 }
 
+/** Returns a result that is in the form in which the cluster stores it. */
+async function restore(space: Space, sent: unknown, call: CallTracker, runSignal: AbortSignal): Promise<Begun> {
+  if (!isReference(sent)) return { stored: unescaped(sent) };
+  return { stored: await useStore(call, runSignal, (wait) => unpack(space, sent, wait)) };
+}
+
+/** Waits through an outage of the payload store, until the call is told to end. */
+function useStore<T>(call: CallTracker, runSignal: AbortSignal, request: (wait: StoreWait) => Promise<T>): Promise<T> {
+  if (call.finishedRun || isChecking()) return request({});
+  const sources = [...call.cancellations, runSignal, currentJob()?.signal];
+  return withController(sources, ({ signal }) => request({ signal, waitsOutOutage: true }));
+}
+
 /** Acquires the key or fetches its stored result before one call, and records the outcome after it. */
 class OnceCall {
   readonly #space: Space;
@@ -246,24 +273,15 @@ class OnceCall {
       const found =
         acquired.state === 'HELD' ? await waitWhileHeld(space, awaited, signal, this.#call.abortable) : acquired;
       if (found.state === 'DONE') {
-        const { result } = found;
-        return {
-          stored: isReference(result) ? await this.#useStore((wait) => unpack(space, result, wait)) : unescaped(result),
-        };
+        const begun = await restore(space, found.result, this.#call, this.#settings.runSignal);
+        this.#settings.keep(found.result);
+        return begun;
       }
       if (found.state === 'FAILED') {
         const { message, unstarted } = lastError(found);
         throw new OnceFailedError(message, found.attempts - unstarted);
       }
     }
-  }
-
-  /** Waits through an outage of the payload store, until the call is told to end. */
-  #useStore<T>(request: (wait: StoreWait) => Promise<T>): Promise<T> {
-    const { cancellations, finishedRun } = this.#call;
-    if (finishedRun || isChecking()) return request({});
-    const sources = [...cancellations, this.#settings.runSignal, currentJob()?.signal];
-    return withController(sources, ({ signal }) => request({ signal, waitsOutOutage: true }));
   }
 
   async #stored(signal: AbortSignal | undefined): Promise<Wire<'OnceAcquired'>> {
@@ -393,7 +411,8 @@ class OnceCall {
         return result;
       }
       if (needsUpload(sent)) {
-        await this.#useStore((wait) => upload(this.#space, sent, wait)).catch(async (error: unknown) => {
+        const write = (wait: StoreWait): Promise<unknown> => upload(this.#space, sent, wait);
+        await useStore(this.#call, this.#settings.runSignal, write).catch(async (error: unknown) => {
           lease.end();
           await this.#release(token, send);
           throw error;
@@ -402,6 +421,7 @@ class OnceCall {
       const body = { ...this.#target, token, result: sent };
       await lease.record(() => send(this.#space, 'completeOnce', { body, idempotencyKey }));
       this.#space.acknowledge(idempotencyKey);
+      this.#settings.keep(sent);
       return result;
     } catch (error) {
       if (error instanceof ConfigError || error instanceof ValidationError) {

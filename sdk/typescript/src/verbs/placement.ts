@@ -1,8 +1,9 @@
 /**
  * Keeps a durable job's `send` or `gather` in the run that it began in.
  *
- * A child run without a key is new at each replay, and so are its descendants. A step that sent its jobs to the current
- * run would therefore send them again. Under such a *transient* run, the step first notes the run, and a replay uses that.
+ * A child run is *transient* if no history has its key: it was created outside the job, or the job's origin `lacksFacts`.
+ * It can be new at each replay, and so can its descendants. A step that sent its jobs to the current run would then send
+ * them again. So it first notes the run, and a replay uses that.
  *
  * An import changes the run's ID, but keeps keys. So the run also gets a *marker*: an empty child with a unique key.
  */

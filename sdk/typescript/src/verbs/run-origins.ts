@@ -40,7 +40,7 @@ export function runOrigin(given: unknown, options: RunOptions | undefined): Orig
 }
 
 /** Validates the arguments of `child`. */
-export function childOrigin(name: string | undefined, options: ChildOptions): Origin {
+export function childOrigin(name: string | undefined, options: ChildOptions): Extract<Origin, { kind: 'child' }> {
   if (name !== undefined) checkName(name, 'child');
   checkOptions(options, ['key', 'tags', 'deadline'], 'child');
   return { kind: 'child', name, deadlineMs: deadlineMs(options), ...childFields(options) };

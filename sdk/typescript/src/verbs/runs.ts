@@ -56,6 +56,8 @@ export class Run {
   readonly #bySettings = new Map<string, Joined>();
   /** The object that has the state. It is another one only for the result of `through`. */
   #owner: Run = this;
+  /** The `path` of a run that an admission has described. */
+  #admittedPath: (string | null)[] | undefined;
   #activeCalls = 0;
   #polling = false;
 
@@ -78,6 +80,14 @@ export class Run {
   /** Identifies a run that the same code would create anew: a child without a key, or a descendant of one. */
   get transientId(): string | undefined {
     return this.#owner.#transientId;
+  }
+
+  /** What identifies it in a history, without a request. Unlike its ID, that survives an import. */
+  get path(): (string | null)[] {
+    const origin = this.#origin;
+    if (origin.kind === 'child') return [...this.#parent!.path, origin.key ?? this.transientId!];
+    if (origin.kind === 'id') return this.#owner.#admittedPath ?? [origin.id, null];
+    return [origin.name ?? this.#owner.#rootName!, null];
   }
 
   /** Whether this is the run that a client's settings name. Only such a client follows `use`. */
@@ -111,6 +121,7 @@ export class Run {
   static admitted(space: Space, described: Parameters<typeof runInfo>[0]): Run {
     const run = new Run(space, { kind: 'id', id: described.id });
     run.#joined.info = runInfo(described);
+    run.#admittedPath = [described.name ?? '', described.key ?? null];
     return run;
   }
 

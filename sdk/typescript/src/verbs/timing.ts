@@ -1,14 +1,26 @@
 /** The `sleep` and `together` verbs: waits that belong to the run and survive a process restart. */
 
-import { type Abortable, checkCount, checkName, checkOptions, type Moment, timestamp } from '../arguments.js';
+import {
+  type Abortable,
+  checkCount,
+  checkName,
+  checkOptions,
+  type Moment,
+  NAME_CHARACTERS,
+  timestamp,
+} from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { type Duration, durationMs, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { BarriersAPI } from '../handles/barriers.js';
 import { TimersAPI } from '../handles/timers.js';
+import { hashArguments } from '../keys.js';
+import { routines } from '../operations/durable/state/routines.js';
 import { currentJob } from '../operations/job-context.js';
 import { isChecking } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
+import { currentFacts, unlessRecorded } from './implicit-steps.js';
+import { countCall } from './queues/job-keys.js';
 import type { Run } from './runs.js';
 
 export interface SleepOptions extends Abortable {
@@ -37,15 +49,21 @@ export async function sleep(
   const afterSeconds = duration === undefined ? undefined : Math.ceil(durationMs(duration, 'duration') / 1000);
   const at = timestamp(until, 'until');
   if (isChecking()) return; // it ends at the last record, so the job has slept already
-  await run.monitor(async () => {
-    const timer = await new TimersAPI(run.space, (await run.join(signal)).id).create({
-      name,
-      afterSeconds,
-      at,
-      signal,
-    });
+  const fields = { name: timerName(run, name), afterSeconds, at, signal };
+  const wait = async (): Promise<void> => {
+    const timer = await new TimersAPI(run.space, (await run.join(signal)).id).create(fields);
     await timer.wait({ timeoutMs: Infinity, signal });
-  });
+  };
+  await unlessRecorded(run, ['sleep', name], () => run.monitor(wait));
+}
+
+/** In a job, each call has its own timer, which the job's next attempt finds again. */
+function timerName(run: Run, name: string): string {
+  let call = currentFacts()?.key('sleep', run.path, name);
+  if (currentJob() !== undefined && routines.getStore() === undefined) {
+    call = hashArguments([name, countCall(hashArguments(['sleep', name]))]);
+  }
+  return call === undefined ? name : `${[...name].slice(0, NAME_CHARACTERS - call.length - 1).join('')}#${call}`;
 }
 
 export async function together(run: Run, name: string, count: number, options: TogetherOptions): Promise<void> {

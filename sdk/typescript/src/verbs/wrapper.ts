@@ -100,7 +100,7 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
     // A replay check takes no capacity and no money.
     if (isChecking() && !verb.decidesOutcome) return call.invoke(fn, receiver, args);
     const plan = verb.prepare(run, call, receiver, args);
-    const stack = isChecking() ? undefined : (outer ?? (inner && new Stack(run, call)));
+    const stack = isChecking() || plan.isRecorded ? undefined : (outer ?? (inner && new Stack(run, call)));
     const begin: Begin = (signal) =>
       keepingBusy(verb.busyBegin, stack ? stack.begin(layer, plan, signal) : plan.begin(signal));
     const work = (): Promise<unknown> => inner?.entry(call, receiver, args, stack) ?? call.invoke(fn, receiver, args);

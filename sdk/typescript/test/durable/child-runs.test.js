@@ -1,8 +1,9 @@
-// A child run without a key is new at each replay, but the jobs that a durable job has sent to it are not.
+// In a history without facts, a child run without a key is new at each replay, but the jobs in it are not.
 
 import assert from 'node:assert/strict';
-import { describe } from 'node:test';
+import { after, before, describe, mock } from 'node:test';
 import { receive, RetryLater, StoppedError, TimeoutError, use } from 'runstate-cluster-sdk';
+import { Origin } from '../../dist/operations/durable/history/upcast.js';
 import { definitionOf } from '../../dist/verbs/queues/queue.js';
 import { deferred, eventually, HANG_SECONDS } from '../support/server.js';
 import { useTimings } from '../support/timings.js';
@@ -30,6 +31,9 @@ async function serveUntilPause(scene, agents, lead, options) {
 }
 
 describe('a child run without a key', { concurrency: true }, () => {
+  before(() => mock.getter(Origin.prototype, 'lacksFacts', () => true));
+  after(() => mock.restoreAll());
+
   for (const [isNested, name] of [
     [false, undefined],
     [true, 'sources'],

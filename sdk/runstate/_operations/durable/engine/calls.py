@@ -131,6 +131,7 @@ class DurableCall:
         try:
             with self.store.lock:
                 self.routine.results.write()
+                self.routine.facts.write()
                 record, written = self.store.append(kind, self.routine.number, body, **fields)
         except RunstateError as error:
             raise self.interrupt(error) from None

@@ -33,6 +33,8 @@ export type Begin = (signal: AbortSignal | undefined) => Promise<Begun>;
 /** The two ways in which a verb can begin one call. */
 export interface Plan {
   begin: Begin;
+  /** Whether the history of a durable job has the result, so that `begin` needs nothing from the cluster. */
+  isRecorded?: boolean;
   /** Returns its part of a merged request, or `undefined` if its resource must be declared first. */
   stage(site: Site): Stage | undefined | Promise<Stage | undefined>;
 }

@@ -45,7 +45,7 @@ export class KeyChoice {
   /** @param followsUse Whether the innermost `use` selects the job's run. */
   constructor(inputKey: string, followsUse: boolean) {
     this.#inputKey = inputKey;
-    this.#sendId = countSend(inputKey);
+    this.#sendId = countCall(inputKey);
     this.#jobsOfBlock = followsUse ? jobsOfBlock.getStore() : undefined;
   }
 
@@ -114,12 +114,12 @@ function increment(counts: Counts, inputKey: string): number {
   return count;
 }
 
-/** Returns what identifies this send in each attempt of the innermost `once` function or job, if there is one. */
-function countSend(inputKey: string): string | undefined {
+/** Returns what identifies this call in each attempt of the innermost `once` function or job, if there is one. */
+export function countCall(identity: string): string | undefined {
   const sender = findSender();
   if (sender === undefined) return undefined;
   if (!sendsByAttempt.has(sender.attempt)) sendsByAttempt.set(sender.attempt, new Map());
-  return hashArguments([...sender.identity, increment(sendsByAttempt.get(sender.attempt)!, inputKey)]);
+  return hashArguments([...sender.identity, increment(sendsByAttempt.get(sender.attempt)!, identity)]);
 }
 
 /** Returns the sender's present attempt, and what all its attempts share. */
