@@ -280,8 +280,8 @@ export class Job<R = unknown> {
    * Sends a message only if the job can still read it, and returns whether it took it.
    *
    * Unlike `send`, this keeps no message for the retry of a job that has ended. A job that has taken a message can still
-   * fail or be cancelled before it reads it. It can also succeed without reading it, unless its last `receive` has
-   * `close`. A durable job records the answer, so a replay gets the same.
+   * fail or be cancelled before it reads it. If its handler returns without reading it, the job fails, so give the last
+   * `receive` the option `close`. A durable job records the answer, so a replay gets the same.
    *
    * A `key` makes the call safe to repeat. If the topic has had a message with that key, nothing is sent. The answer is
    * then `true` if the job can still read that message, or has read it and has not been deleted.
@@ -299,12 +299,13 @@ export class Job<R = unknown> {
     const { key, signal } = checkOptions(options, ['key', 'signal'], 'offer');
     if (key !== undefined) checkName(key, 'key');
     const packed = packMessage(space, topic, data, 'receive');
-    return sendAsStep(`offer:${topic}`, { topic, data: packed.data, key }, async (defaultKey) => {
+    const offer = async (defaultKey?: string): Promise<boolean> => {
       if (this.#within) await this.#mailboxId(signal); // here, a deleted job must not differ from another run's
       await writePrepared(space, packed.sent, signal);
       const queue = 'name' in this.#queue ? this.#queue.name : undefined;
       return offerMessage(space, this.id, { topic, data: packed.sent, key: key ?? defaultKey, queue }, signal);
-    });
+    };
+    return sendAsStep(`offer:${topic}`, { topic, data: packed.data, key }, offer, this.#firstId);
   }
 
   /**
@@ -328,7 +329,7 @@ export class Job<R = unknown> {
     const isAnswer = fields.step !== undefined;
     const packed = packMessage(space, topic, data, isAnswer ? 'a wait' : 'receive');
     const message = { topic, data: packed.data, ...fields };
-    await sendAsStep(`message:${topic}`, message, async (defaultKey) => {
+    const send = async (defaultKey?: string): Promise<void> => {
       await this.#mailboxId(signal);
       await writePrepared(space, packed.sent, signal);
       const body = { ...message, data: packed.sent, key: fields.key ?? defaultKey };
@@ -339,7 +340,8 @@ export class Job<R = unknown> {
             'one with its key. To deliver it again, send it with a new key.',
         );
       }
-    });
+    };
+    await sendAsStep(`message:${topic}`, message, send, this.#firstId);
   }
 
   /**
