@@ -191,7 +191,7 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
                 assert worker.terminate() == 0, worker.log_tail()
             with quiet(running):
                 worker = running.start_worker("fixed", second_version)
-                retried = command(running, "retry", "--all", "--skip-sub-agents")
+                retried = command(running, "retry", "--all")
                 # Each customer has two failed leads, and a failed reader.
                 assert retried == {"changed": 2 * len(CUSTOMERS), "skipped": 0, "leftOut": len(CUSTOMERS)}
                 customers.wait_for("draft", questions)

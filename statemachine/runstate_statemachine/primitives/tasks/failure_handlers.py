@@ -275,7 +275,8 @@ def _retry_listed(context: Context, task: Message, request: RetryFailedTasks, ta
         if _is_left_out(context, task, request):
             tally.left_out += 1
             return
-        is_orphan = context.feature_level == 8 and _has_parent_ended(context, task)
+        counts_orphans = context.feature_level < 9
+        is_orphan = counts_orphans and context.feature_level >= 8 and _has_parent_ended(context, task)
         retries.retry_directly(context, task)
         tally.orphans += is_orphan
     tally.changed += 1
