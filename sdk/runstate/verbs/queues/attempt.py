@@ -279,6 +279,8 @@ class Attempt(CallHooks):
             )
 
     async def _check_replay(self, value: Any) -> None:
+        if self._durable is not None and (refusal := self._durable.refuse_tools()) is not None:
+            raise refusal
         with self._storing(value) as data:
             expected = canonical_json(data)  # now, because the replay may change an object that it has
         await check_result(self._queue, self._received, self.context.run, expected)

@@ -115,6 +115,8 @@ export class Attempt {
       };
       const runDurably = async (): Promise<unknown> => {
         const value = await runHandler(durable!, invoke);
+        const refusal = check && durable!.refuseTools();
+        if (refusal) throw refusal;
         return check ? check(value) : value;
       };
       const work = async (): Promise<unknown> => {
