@@ -102,3 +102,22 @@ def test_offer_is_one_request(scene, monkeypatch):
     monkeypatch.setattr(Space, "request", lambda *call, **options: paths.append(call[2]) or request(*call, **options))
     assert scene.job.offer("more", "text")
     assert paths == [f"/tasks/{scene.job.id}/send"]
+
+
+def test_job_that_returns_with_an_unread_offer_fails_and_its_retry_can_read_it(scene):
+    async def program():
+        texts = [await areceive("more", timeout=0)]
+        await areceive("ok")
+        await runstate.afinish()
+        return [*texts, await areceive("more", timeout=0, close=True)] if scene.again else texts
+
+    scene.start(program)
+    scene.pause()
+    assert scene.job.offer("more", "Make it a train.", key="1")
+    scene.job.send("other", "A plain message promises nothing.")
+    scene.job.send("ok", True)
+    assert "accepted from `offer` on topic 'more'" in scene.finish()
+    assert not scene.job.offer("more", "Make it a train.", key="1")
+    scene.again = True
+    scene.job.retry()
+    assert scene.finish() == [None, "Make it a train."]

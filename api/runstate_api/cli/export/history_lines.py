@@ -96,6 +96,7 @@ def _messages(view: View, history: History) -> Iterator[Line]:
                 data=Raw(message.data) if message.data else None,
                 receivedBy=message.received_by or None,
                 step=(message.step or None) if message.state == "pending" else None,  # its wait then has `answer`
+                offer=message.offer or None,
             )
 
 

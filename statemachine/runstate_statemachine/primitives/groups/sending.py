@@ -82,8 +82,8 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     fails with CONFLICT and the `reason` "closed" if the task has closed its topic.
 
     An `offer` is kept for no retry. It fails with CONFLICT and the `reason` "unread" if the task or its run has ended,
-    or if the message with its `key` can no longer be received. A task that is not in the `queue` of that name is
-    NOT_FOUND, with `otherQueue`.
+    or if the message with its `key` can no longer be received. A task that is completed before it has received an offer
+    becomes FAILED. A task that is not in the `queue` of that name is NOT_FOUND, with `otherQueue`.
     """
     *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
     if request.queue is not None and request.queue != (name := context.rows(QUEUES)[task.mailbox_id].name):
@@ -106,6 +106,8 @@ def send(context: Context, request: SendToTask) -> SentToTask:
         text = f"failed to send to job {task.task_id}: it has closed the topic {request.topic!r}; submit a new job"
         raise ApiError(CONFLICT, text, reason="closed", state=state_of(context, task))
     message = stored_message(history, request.topic, request.key, context.wall_now_ms, bytes(request.data))
+    if request.offer and context.feature_level >= 9:
+        message = replace(message, offer=True)
     if wait is not None:
         message = replace(message, step=wait.number)
         wait = context.rows(RECORDS).put(replace(wait, answer=message.number, answered_by=request.by or UNSET))

@@ -145,6 +145,7 @@ class HistoryMessage(Record, frozen=True):
         data: JSON, or empty once dropped.
         received_by: The number of an outcome.
         step: The number of the only wait that may receive it. Such a message is an *answer*.
+        offer: Its sender was told that the task can read it, so the task cannot succeed while it is pending.
     """
 
     history_id: str
@@ -159,6 +160,7 @@ class HistoryMessage(Record, frozen=True):
     state: MessageState = "pending"
     received_by: int = 0
     step: int | UnsetType = UNSET
+    offer: bool | UnsetType = UNSET
 
 
 def _without_content(record: HistoryRecord) -> HistoryRecord:
@@ -231,6 +233,11 @@ BY_KEY: Unique[HistoryMessage] = Unique(by=lambda m: (m.history_id, m.topic, m.k
 PENDING_ON_TOPIC: Counts[HistoryMessage] = Counts(
     groups=lambda m: ((m.history_id, m.topic), (m.history_id, "")) if m.state == "pending" and m.step is UNSET else ()
 )
+PENDING_OFFERS: Ordered[HistoryMessage] = Ordered(
+    group=lambda m: m.history_id if m.offer and m.state == "pending" else None,
+    order=lambda m: m.number,
+    key=group_and_order,
+)
 OPEN_WAITS: Ordered[HistoryRecord] = Ordered(
     group=lambda r: r.history_id if r.kind == "wait" and r.ending is UNSET and not r.discarded else None,
     order=lambda r: r.number,
@@ -278,7 +285,7 @@ SENT = Table(
     weight=_message_weight,
     size=lambda m: len(m.data),
     watchable=False,
-    indexes=(BY_KEY, PENDING_ON_TOPIC, MESSAGE_USAGE),
+    indexes=(BY_KEY, PENDING_ON_TOPIC, PENDING_OFFERS, MESSAGE_USAGE),
     settled=lambda _: True,
     segments_since=4,
 )

@@ -14,6 +14,7 @@ from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
     CLOSING,
     OPEN_WAITS,
+    PENDING_OFFERS,
     PENDING_ON_TOPIC,
     RECORDS,
     SENT,
@@ -119,6 +120,12 @@ def is_closed(view: View, history: History, topic: str) -> bool:
         if not history.is_cut(number):
             return True
     return False
+
+
+def topic_of_unread_offer(view: View, history: History) -> str | None:
+    """Return the topic of the oldest pending offer. The index still has those that a sweep is about to discard."""
+    offer = next(view.rows(SENT).ordered(PENDING_OFFERS, history.id, after=history.messages_cut), None)
+    return None if offer is None else offer.topic
 
 
 def has_answer(view: View, history: History, first: int) -> bool:

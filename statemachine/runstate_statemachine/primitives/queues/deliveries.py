@@ -117,8 +117,20 @@ def renew(context: Context, message: Message, seconds: int | None) -> Message:
 
 
 def complete(context: Context, message: Message, outcome: bytes | None, returned: bytes) -> Message:
-    """End a delivery successfully. `outcome` is a task's result, and `returned` is the digest of the request."""
+    """End a delivery successfully. `outcome` is a task's result, and `returned` is the digest of the request.
+
+    A task with an unread offer fails instead. A worker cannot check that, because an offer can arrive at any time.
+    """
     assert message.state == LEASED, message
+    history = histories.find(context, message.history_id)
+    if history is not None and (topic := waits.topic_of_unread_offer(context, history)) is not None:
+        error = (
+            f"the handler returned without reading a message that it had accepted from `offer` on topic {topic!r}. "
+            "End the handler by calling `receive` for that topic with `close` and a timeout of 0 until it returns no "
+            "message. Then retry the job."
+        )
+        report = {"traceback": UNSET, "cause": UNSET, "error_source": UNSET, "suspect": UNSET, "returned": returned}
+        return lifecycle.give_up(context, message, error, error=error, **report)
     return lifecycle.finish(
         context, message, SUCCEEDED if message.task else COMPLETED, "", outcome=outcome, returned=returned
     )
@@ -153,7 +165,7 @@ def fail(
         return lifecycle.finish(context, message, CANCELLED, pending, **report)
     queue = context.rows(QUEUES)[message.mailbox_id]
     if not retry or message.attempt >= queue.max_attempts:
-        if decline is not None and message.history_format:
+        if decline is not None and (message.history_format or (message.task and context.feature_level >= 9)):
             return builds.decline(context, message, decline, report)
         if discard_input and message.task:
             report["payload"] = b""

@@ -64,6 +64,7 @@ class RestoredMessage(Request, frozen=True, kw_only=True):
     data: Payload | UnsetType = UNSET
     received_by: Count = 0
     step: Number | None = None
+    offer: bool = False
 
 
 class RestoreSteps(Request, frozen=True):
@@ -86,7 +87,9 @@ class RestoreSteps(Request, frozen=True):
     audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
-    later_fields=LATER_FIELDS | {"kept_until": 5, "input": 8, "undone": 8} | dict.fromkeys(ANSWER_FIELDS, 7),
+    later_fields=LATER_FIELDS
+    | {"kept_until": 5, "input": 8, "undone": 8, "messages.offer": 9}
+    | dict.fromkeys(ANSWER_FIELDS, 7),
 )
 def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     """Give a task the history that it had in another space, as an import does.
@@ -118,7 +121,7 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
             data = b"" if sent.data is UNSET else bytes(sent.data)
             message = stored_message(history, sent.topic, sent.key, time_ms(sent.at), data)
             message = replace(message, state=sent.state, received_by=sent.received_by, step=sent.step or UNSET)
-            history = histories.add_message(context, history, message)
+            history = histories.add_message(context, history, replace(message, offer=sent.offer or UNSET))
     history = replace(
         history,
         public_id=request.history_id,

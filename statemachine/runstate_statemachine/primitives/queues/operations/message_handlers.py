@@ -29,6 +29,7 @@ from runstate_statemachine.primitives.queues.records import (
     CANCELLED_BY_CALLER,
     DEAD,
     EXPIRED,
+    FAILED,
     GROUP_FINALIZED,
     LEASED,
     TASK_STATE_NAMES,
@@ -148,7 +149,7 @@ RUN_END_TEXTS = {
 
 # Events that releasing a delivery's resources can emit.
 RELEASE_EVENTS = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
-COMPLETE_EVENTS = ("message.completed", "task.succeeded", *RELEASE_EVENTS, *TASK_END_GROUP_EVENTS)
+COMPLETE_EVENTS = ("message.completed", "task.succeeded", "task.failed", *RELEASE_EVENTS, *TASK_END_GROUP_EVENTS)
 
 
 class SendMessage(Request, frozen=True):
@@ -296,7 +297,8 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
 
     For a task, `result.payload` becomes the outcome. For a plain message, `result` is ignored. If `finishScopeId` is
     the message's run or an ancestor, that run is completed in the same operation. A top-level run stays active
-    while a descendant with a key has an unfinished task.
+    while a descendant with a key has an unfinished task. A task that has yet to receive an `offer` becomes FAILED
+    instead, and its run stays active.
     """
     return _complete(context, request)
 
@@ -309,7 +311,7 @@ def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
         message = deliveries.complete(
             context, _require_leased(context, message), outcome if message.task else None, digest
         )
-        if request.finish_scope_id is not None and request.finish_scope_id in message.path:
+        if request.finish_scope_id is not None and request.finish_scope_id in message.path and message.state != FAILED:
             run = runs.find(context, request.finish_scope_id)
             if runs.effective(context, run) == runs.ACTIVE and not _serves_others(context, run):
                 runs.end(context, run, runs.COMPLETED)
@@ -377,8 +379,8 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     input for a retry, unless `discardInput` is true. Readers of the task get `cause` until its next attempt fails.
     `errorSource` blames a model's `provider`, a `replay` that has diverged, or a `child` task that has failed.
 
-    With `decline`, a task that has recorded steps does not fail. It becomes ready for other builds instead, with all
-    its attempts, and the response has `declined`.
+    With `decline`, a task does not fail. It becomes ready for other builds instead, with all its attempts, and the
+    response has `declined`.
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
     traceback = (request.traceback or "").encode()[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
