@@ -93,7 +93,7 @@ def _register_storage_commands(space: Commands) -> None:
         "--purge-grace",
         type=whole_seconds,
         metavar="DURATION",
-        help="how long automatic purging spares a run after its end and its last result; 5s in a new space",
+        help="how long automatic purging spares a run after its end and its last result; 1h in a new space",
     )
     configure_operator_command(change, _change_settings)
 

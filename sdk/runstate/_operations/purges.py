@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -10,6 +11,8 @@ from runstate._operations.long_poll import poll_while
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import ConflictError, NotFoundError
+
+logger = logging.getLogger("runstate")
 
 
 async def purge_ended(space: Space, older_than_seconds: int) -> Mapping[str, Any]:
@@ -27,6 +30,14 @@ async def purge_run(space: Space, scope_id: str, erase: bool = False) -> None:
             return
         raise
     purge = await _wait(space, reply.body)
+    if "failedUndoQueue" in purge:
+        cause = f"a hook in queue {purge['failedUndoQueue']!r} has failed to undo one of its jobs"
+        if not erase:
+            raise ConflictError(
+                f"failed to purge run {scope_id}: {cause}. `runstate failed` lists the job of that hook. Retry it, or "
+                "give it up with `runstate cancel`"
+            )
+        logger.warning("erased run %s, although %s; do that hook's work by hand", scope_id, cause)
     if "hookQueue" in purge:
         raise ConflictError(
             f"failed to purge run {scope_id}: a failure hook in queue {purge['hookQueue']!r} has yet to handle one of "

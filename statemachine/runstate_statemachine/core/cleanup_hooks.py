@@ -48,6 +48,7 @@ RESULT_HOOKS: dict[str, tuple[Table[Any], Ordered[Any], Callable[[Context, Any, 
 LEVEL_HOOKS: dict[tuple[int, str], Callable[[Context], None]] = {}
 AWAITED_CHECKS: list[Check] = []
 FAILURE_HOOK_CHECKS: list[Callable[[View, str], str | None]] = []
+FAILED_UNDO_CHECKS: list[Callable[[View, str], str | None]] = []
 
 
 def register_run(name: str, *, remove: Step, end: Step | None = None, in_use: Check | None = None) -> None:
@@ -117,14 +118,21 @@ def run_in_use(view: View, scope_id: str) -> bool:
     return any(one.in_use is not None and one.in_use(view, scope_id) for one in RUN_HOOKS.values())
 
 
-def run_is_awaited(view: View, scope_id: str) -> bool:
+def run_is_awaited(view: View, scope_id: str, *, erases: bool = False) -> bool:
     """Return whether a task outside the run's subtree still needs results from it, so that it must not be purged."""
+    if not erases and failed_undo(view, scope_id) is not None:
+        return True
     return any(check(view, scope_id) for check in AWAITED_CHECKS) or pending_failure_hook(view, scope_id) is not None
 
 
 def pending_failure_hook(view: View, scope_id: str) -> str | None:
     """Return the name of the queue of a failure hook that still needs a task in the run's subtree."""
     return next(filter(None, (check(view, scope_id) for check in FAILURE_HOOK_CHECKS)), None)
+
+
+def failed_undo(view: View, scope_id: str) -> str | None:
+    """Return the name of the queue of a hook that has failed to undo a task in the run's subtree."""
+    return next(filter(None, (check(view, scope_id) for check in FAILED_UNDO_CHECKS)), None)
 
 
 def end_run(context: Context, scope_id: str, budget: int) -> int:

@@ -1,7 +1,7 @@
 """The API for runs: create, join by name, get, list, cancel and complete.
 
 A named run is a root run created by PUT. Its name refers to it while it is active; after it ends, the same name creates
-a new run. The names of other runs are only labels. A child's key refers to it until it is purged.
+a new run. The names of other runs are only labels. A child's key refers to it for its retention period.
 """
 
 from collections.abc import Hashable
@@ -11,6 +11,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation, query
+from runstate_statemachine.runs import ended_keys
 from runstate_statemachine.runs.state import (
     ACTIVE,
     BY_KEY,
@@ -18,6 +19,7 @@ from runstate_statemachine.runs.state import (
     CANCELLED,
     CHILDREN,
     COMPLETED,
+    END_EVENTS,
     IN_SPACE,
     IN_STATE,
     RUNS,
@@ -168,20 +170,22 @@ def _view(view: View, run: Run) -> ScopeView:
     audit=Audit.NONE,
     statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
-    events=("scope.created",),
+    events=("scope.created", *END_EVENTS.values()),
     later_fields={"key": 3, "tags": 3, "shares_cap": 9},
 )
 def create(context: Context, request: CreateScope) -> ScopeView:
     """Create a run, or return the child that has this key.
 
     With `parentId`, the run is a child of that run. A deadline in the past ends it immediately. A `key` refers to its
-    child in any state, until that is purged. Fails with CONFLICT if the parent has reached its `childLimit`, or if the
-    existing child lacks one of the `tags`.
+    child in any state. If that was purged before the end of its retention period, the response is an empty run that has
+    ended. Fails with CONFLICT if the parent has reached its `childLimit`, or if the existing child lacks one of the
+    `tags`.
     """
     if request.key is not None and (found := _find_by_key(context, request)) is not None:
         return _view(context, found)
     parent = None if request.parent_id is None else require_active(context, request.parent_id)
-    if parent is not None:
+    ended_key = None if parent is None or request.key is None else ended_keys.find(context, parent, request.key)
+    if parent is not None and ended_key is None:
         require_child_allowed(context, parent, "parentId")
     tags = _own_tags({} if parent is None else tags_of(context, parent), request.tags or {})
     deadline_ms, limit = _ms(request.deadline), request.child_limit
@@ -195,6 +199,8 @@ def create(context: Context, request: CreateScope) -> ScopeView:
         tags=tags,
         shares_cap=request.shares_cap,
     )
+    if ended_key is not None:
+        return _view(context, ended_keys.pass_to(context, ended_key, run))
     context.mark_created()
     return _view(context, run)
 

@@ -6,7 +6,9 @@ A `Purge` is a job that takes ended runs oldest first, in bounded steps. For eac
 2. It walks the subtree, and skips the run if a client still holds a lease or reservation there. Deleting those would
    hand out a slot or money that is in use. An ended run grants nothing new, so the result of the walk stays valid.
    It also skips a run that has results for which a task outside it waits, or an unfinished failure hook.
+   A failed undo keeps its run too, except from an erasure.
 3. It marks the run as purged. From that entry on the subtree is not found, so no reader sees a part of it.
+   Its key stays ended (`ended_keys`).
 4. It deletes the records, with the hooks that the end of the retention period uses.
 
 A purge of results takes only the ended runs of one subtree. It then walks the rest of that subtree, and deletes the old
@@ -29,7 +31,7 @@ from msgspec.structs import replace
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
-from runstate_statemachine.runs import erasure, owners, retention
+from runstate_statemachine.runs import ended_keys, erasure, owners, retention
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import PURGEABLE, RUNS, TEARDOWNS, Run
 from runstate_statemachine.runs.tombstones import ERASURES, Erasure
@@ -72,6 +74,7 @@ class Purge(Record, frozen=True):
         tags: For a purge by tags, those that a run must have, as `name=value`.
         erased_events: The number of events that its erasure has changed.
         hook_queue: The queue of a failure hook for which a run was skipped.
+        failed_undo_queue: That of a failed undo for which a run was skipped, or which an erasure has given up.
     """
 
     id: str
@@ -94,6 +97,7 @@ class Purge(Record, frozen=True):
     tags: tuple[str, ...] | UnsetType = UNSET
     erased_events: int | UnsetType = UNSET
     hook_queue: str | UnsetType = UNSET
+    failed_undo_queue: str | UnsetType = UNSET
 
     @property
     def automatic(self) -> bool:
@@ -198,7 +202,7 @@ def _step(context: Context, purge: Purge) -> None:
         erased_events = (purge.erased_events or 0) + erasure.step(context, started)
         _finish(context, replace(purge, erased_events=erased_events), space)
         return
-    grace_ms = space.settings.purge_grace_ms if purge.automatic else 0
+    grace_ms = spaces.purge_grace_ms(context, space) if purge.automatic else 0
     if purge.records_max is not UNSET:
         retention.drop_events(context)
     left = STEP_RECORDS
@@ -224,7 +228,7 @@ def _next_run(view: View, purge: Purge, space: Space) -> Run | None:
         return None
     if purge.tags is not UNSET:
         return next(view.rows(RUNS).ordered(runs.IN_SPACE, space.id, after=purge.after and purge.after[1]), None)
-    ended_by_ms = view.wall_now_ms - space.settings.purge_grace_ms if purge.automatic else purge.ended_by_ms
+    ended_by_ms = view.wall_now_ms - spaces.purge_grace_ms(view, space) if purge.automatic else purge.ended_by_ms
     run = next(view.rows(RUNS).ordered(PURGEABLE, space.id, after=purge.after), None)
     return None if run is None or (run.ended_at_ms or 0) > ended_by_ms else run
 
@@ -243,8 +247,12 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
         return replace(purge, current=None, path=()), 1
     if any(run.id in teardowns for run in runs.lineage(context, top)):
         return purge, budget
-    if cleanup_hooks.run_is_awaited(context, top.id):
+    erases = purge.id in context.rows(ERASURES)
+    failed_undo_queue = cleanup_hooks.failed_undo(context, top.id) or purge.failed_undo_queue
+    if cleanup_hooks.run_is_awaited(context, top.id, erases=erases):
         hook_queue = cleanup_hooks.pending_failure_hook(context, top.id) or purge.hook_queue
+        if not erases:
+            purge = replace(purge, failed_undo_queue=failed_undo_queue)
         return replace(purge, current=None, path=(), skipped=purge.skipped + 1, hook_queue=hook_queue), 1
     for spent in range(1, budget + 1):
         run = rows.get(path[-1])
@@ -255,7 +263,7 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
         runs.walk_on(context, path, descend=run is not None)
         if not path:
             _mark(context, top, purge)
-            return replace(purge, path=(), purged=purge.purged + 1), spent
+            return replace(purge, path=(), purged=purge.purged + 1, failed_undo_queue=failed_undo_queue), spent
     return replace(purge, path=tuple(path)), budget
 
 
@@ -283,6 +291,8 @@ def _mark(context: Context, run: Run, purge: Purge) -> None:
     if purge.automatic:
         reason = "space_full" if purge.records_max is UNSET else "low_memory"
         retention.note_purge(context, run, reason)
+    if context.feature_level >= 9:
+        ended_keys.keep(context, run)
     context.rows(RUNS).put(replace(run, purged=True))
     context.emit("scope.purged", ("scope", run.id), run.id, name=run.name, parentId=run.parent_id, reason=reason)
 
@@ -330,7 +340,7 @@ def _finish(context: Context, purge: Purge, space: Space) -> None:
     if oldest is None or not _needs_room(context, space, purge.records_max):
         rows.delete(purge.id)
         return
-    grace_left_ms = (oldest.ended_at_ms or 0) + space.settings.purge_grace_ms - context.wall_now_ms
+    grace_left_ms = (oldest.ended_at_ms or 0) + spaces.purge_grace_ms(context, space) - context.wall_now_ms
     rows.put(Purge(space.id, space.id, now_ms + (grace_left_ms if grace_left_ms > 0 else RESCAN_MS)))
 
 

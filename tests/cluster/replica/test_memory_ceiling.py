@@ -17,7 +17,7 @@ from runstate_cluster.runtime.interfaces import MemoryReading, Pressure
 from runstate_statemachine.runs import retention
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.log_entry import decode_operation
-from runstate_statemachine.tenancy.spaces import DAY_MS, PURGE_GRACE_SECONDS, usage_of
+from runstate_statemachine.tenancy.spaces import DAY_MS, DEFAULT_GRACE_SECONDS, usage_of
 from tests.statemachine.support.driver import Driver
 
 LIMIT = 4 << 30
@@ -60,7 +60,7 @@ class Leader:
         if end:
             driver.apply([driver.operation("scopes.complete", scope_id=run, **caller) for run in runs])
         driver.settle_due()
-        driver.apply(advance_ms=1000 * PURGE_GRACE_SECONDS)
+        driver.apply(advance_ms=1000 * DEFAULT_GRACE_SECONDS)
         return runs
 
     def wait(self, seconds=10, **shares):
@@ -202,7 +202,7 @@ def test_largest_space_is_purged_first_and_growing_spaces_end_up_equal(leader):
 
 
 @pytest.mark.parametrize(
-    ("settings", "end"), [({"auto_purge": False}, True), ({"purge_grace_seconds": 3600}, True), ({}, False)]
+    ("settings", "end"), [({"auto_purge": False}, True), ({"purge_grace_seconds": 86_400}, True), ({}, False)]
 )
 def test_next_space_makes_room_if_the_largest_cannot(leader, settings, end):
     leader.add_space("large", **settings)
@@ -253,8 +253,7 @@ def test_space_reports_the_retention_that_it_achieves(leader):
         return storage, [alert["message"] for alert in alerts if alert["kind"] == "RETENTION"]
 
     for count in (10, *[10] * 8, 9):
-        leader.add_runs(count)
-        leader.driver.advance(HOUR_MS)
+        leader.add_runs(count)  # which takes an hour
     storage, alerts = report()
     assert (storage["retention"], storage["retentionSeconds"], alerts) == (
         "ended runs are kept for 7 days",

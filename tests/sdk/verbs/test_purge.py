@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
-from runstate import ConflictError, NotFoundError, StoppedError
+from runstate import ConflictError, NonRetryableError, NotFoundError, StoppedError, use
 from runstate.testing import server
+from tests.sdk.durable.scene import wait_for
+from tests.sdk.support.workers import serving
 
 
 @pytest.fixture
@@ -68,3 +70,34 @@ def test_erasure_removes_the_text_or_says_that_it_cannot(empty):
     rs.purge()
     with pytest.raises(NotFoundError):
         rs.purge(erase=True)
+
+
+def test_repeated_request_is_refused_after_its_run_was_purged(empty):
+    rs = empty.client(run="shop")
+    request = rs.child("request", key="order-17")
+    request.finish()
+    request.purge()
+    repeated = rs.child("request", key="order-17")
+    with pytest.raises(StoppedError, match="use another key"):
+        repeated.agent("checkout").send("order-17")
+    repeated.finish()
+    repeated.purge(erase=True)
+
+
+def test_failed_undo_refuses_a_purge_and_an_erasure_reports_it(empty, caplog):
+    def release(_):
+        raise NonRetryableError("the airline is down")
+
+    rs = empty.client(run="shop")
+    book = rs.agent("book", lambda _: None)
+    book.on_failure(release, undo=True)
+    request = rs.child("request", key="trip")
+    with use(request):
+        book.send("acme")
+    request.stop()
+    with serving(rs):
+        wait_for(book.hook.failed)
+    with pytest.raises(ConflictError, match="has failed to undo"):
+        request.purge()
+    request.purge(erase=True)
+    assert "although a hook in queue 'book.on_failure' has failed to undo" in caplog.text

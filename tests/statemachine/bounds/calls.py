@@ -151,6 +151,7 @@ def _variants(service, made, key):
         "streams.read": [{"streams": [{"taskId": durable["taskId"], "own": own}]} for own in (False, True)],
         "messages.complete": [{}, leased],
         "tasks.reopen": [{"task_id": made["failed"]["taskId"], "retried_at": "2999-01-01T00:00:00Z"}],
+        "tasks.receive-failure": [{"task_id": made["failed"]["taskId"]}],
         "tasks.retry-many tasks.list-failed": [{}, run],
         "tasks.cancel tasks.get tasks.family tasks.cost tasks.join tasks.detach": [
             {},
@@ -170,6 +171,7 @@ def _variants(service, made, key):
         "scopes.cancel scopes.complete": [root, run],
         "scopes.list": [{}, {"tag": "customer=none"}, {"parent_id": service.root, "effective": "EXPIRED"}],
         "purges.create": [{"older_than_seconds": 0}],
+        "purges.restore-key": [root | {"key_digest": "4b" * 16, "state": "COMPLETED", "until": "2999-01-01T00:00:00Z"}],
         "budgets.change": [{"limit_minor": f"2000{key}"}],
         "budgets.charge budgets.reserve": [
             run | {"amount": "0.01", "budget_id": id_} for id_ in (service.budget, service.total)

@@ -101,8 +101,8 @@ def test_no_alert_for_a_short_burst_or_for_a_run_that_has_ended(driver):
 
 def test_no_alert_while_purging_ended_runs_holds_the_usage(driver):
     service = driver.do("runs.join", name="service")["id"]
-    for number in range(95):
-        request = driver.do("scopes.create", parent_id=service, key=str(number), advance_ms=60_000)["id"]
+    for _ in range(95):
+        request = driver.do("scopes.create", parent_id=service, advance_ms=60_000)["id"]
         driver.do("scopes.complete", scope_id=request)
     driver.settle_due()
     assert driver.ask("ops.storage")["forecast"] == "the space stays near 90% by purging its oldest ended runs early"

@@ -14,11 +14,11 @@ from runstate_statemachine.runs.purging import PURGES, RESCAN_MS, RETENTION_MS, 
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.runs.tombstones import TOMBSTONES
 from runstate_statemachine.store.tables import TABLES
-from runstate_statemachine.tenancy.spaces import PURGE_GRACE_SECONDS, usage_of
+from runstate_statemachine.tenancy.spaces import DEFAULT_GRACE_SECONDS, usage_of
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.result import Result
 
-GRACE_MS = PURGE_GRACE_SECONDS * 1000
+GRACE_MS = DEFAULT_GRACE_SECONDS * 1000
 WORKER = {"holder": "ann", "holder_session": "1"}
 
 

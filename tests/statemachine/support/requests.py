@@ -170,6 +170,7 @@ OWN: dict[str, dict[str, list[Any]]] = {
         "records": [RECORDS[:1], RECORDS[:2], RECORDS, RECORDS[2:], [{**RECORDS[1], "receives": 1}], [QUESTION]],
     },
     "tasks.send": {"step": [None, None, 1], "by": [None, None, None, "ann"]},
+    "purges.restore-key": {"keyDigest": ["4b" * 16, "a3" * 16], "state": ["COMPLETED", "CANCELLED", "EXPIRED"]},
     "tasks.restore-cost": {"cost": ["0", "0.0004", "7"], "estimatedCost": ["0", "0.0004"]},
     "tasks.restore-steps": {
         "historyId": ["tsk_one-1a"],

@@ -17,7 +17,7 @@ DEFAULTS = {
     "eventDays": 7,
     "eventCount": 100_000,
     "autoPurge": True,
-    "purgeGraceSeconds": 5,
+    "purgeGraceSeconds": 3600,
 }
 
 

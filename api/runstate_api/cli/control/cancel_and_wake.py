@@ -15,8 +15,8 @@ def register(commands: Commands) -> None:
         "cancel",
         help="cancel a job",
         description="Cancel a pending or running job. A running handler is signalled, not killed, and its result is "
-        "rejected. The job keeps its input, so `runstate retry` can run it again. To cancel a whole run, use "
-        "`runstate stop`.",
+        "rejected. The job keeps its input, so `runstate retry` can run it again. Cancelling the failed job of a "
+        "failure hook gives that hook up. To cancel a whole run, use `runstate stop`.",
     )
     cancel.add_argument(
         "--reason",
@@ -51,6 +51,9 @@ def _cancel(arguments: argparse.Namespace) -> int:
         task = space.change("POST", f"/tasks/{task['id']}/cancel", {"reason": arguments.reason})
         if task["state"] == "CANCELLED":
             return _report(arguments, task, "is cancelled; to run it again, pass its ID to `runstate retry`")
+    elif task["state"] == "FAILED" and "hookFor" in task:
+        task = space.change("POST", f"/tasks/{task['id']}/cancel", {})
+        return _report(arguments, task, "has failed, and its hook is given up; do its work by hand")
     return _report_ended(arguments, task)
 
 

@@ -18,10 +18,12 @@ WAIT_MS = 3_000  # per long poll; shorter than the timeout of a request
 IN_USE = "a client still holds a lease or a budget reservation"
 SEE_USAGE = "`runstate usage` shows what uses the storage, and how to free it"
 ERASES = " It also erases the text from events, stored responses and the audit log."
+RETRY_UNDO = "`runstate failed` lists the job of that hook. Retry it, or give it up with `runstate cancel`"
 DETAILS = (
     "Their results, jobs, messages and dead letters are deleted, and budgets keep their spending. This is "
     "irreversible. It works in a full space, and while the cluster rejects new work for lack of disk space or memory. "
-    f"A run is skipped while {IN_USE} in it, or while one of its jobs has an unfinished failure hook."
+    f"A run is skipped while {IN_USE} in it, or while one of its jobs has an unfinished failure hook "
+    "or a failed undo. Its key stays ended for the retention period."
 )
 
 
@@ -91,6 +93,8 @@ def report_purge(arguments: argparse.Namespace, purge: dict[str, Any]) -> int:
 def _freed(purge: dict[str, Any]) -> str:
     skipped = f"; skipped {_runs(purge['skipped'])} in which {IN_USE}" if purge["skipped"] else ""
     skipped += f", or which a failure hook in queue {purge['hookQueue']!r} needs" if "hookQueue" in purge else ""
+    if "failedUndoQueue" in purge:
+        skipped += f", or whose undo in queue {purge['failedUndoQueue']!r} has failed. {RETRY_UNDO}"
     return f"freed {purge['freedRecords']:,} records, {purge['freedBytes']:,} bytes{skipped}"
 
 
@@ -120,6 +124,11 @@ def _run(arguments: argparse.Namespace) -> int:
     purge = wait_until_done(space.change("POST", "/purges", body), space.get)
     if purge["skipped"] and arguments.of_run is not None:
         _raise_for_hook(purge, f"purge run {arguments.of_run!r}")
+        if "failedUndoQueue" in purge:
+            raise CommandError(
+                f"failed to purge run {arguments.of_run!r}: a hook in queue {purge['failedUndoQueue']!r} has failed to "
+                f"undo one of its jobs. {RETRY_UNDO}"
+            )
         raise CommandError(
             f"failed to purge run {arguments.of_run!r}: {IN_USE} in it. Retry when the lease has expired, or the "
             "reservation has been settled or voided"
@@ -171,6 +180,8 @@ def _erase(space: SpaceWriter, arguments: argparse.Namespace, body: dict[str, ob
             "Repeat the command when the lease has expired, the reservation is settled or voided, or that job has ended"
         )
     summary = f"purged {_runs(purge['purged'])} and erased {pluralize(purge['erasedEvents'], 'event')}"
+    if "failedUndoQueue" in purge:
+        summary += f"; gave up a failed undo in queue {purge['failedUndoQueue']!r}, so do its work by hand"
     if not (purge["purged"] or purge["erasedEvents"]):
         summary += "; check the spelling. The events of a top-level run that was purged earlier cannot be found"
     return report(arguments, purge, summary)
@@ -189,8 +200,8 @@ def _purge_results(arguments: argparse.Namespace) -> int:
     confirm(
         arguments,
         f"This permanently deletes the {which} of space {space.name!r}: once results, finished jobs, groups and "
-        "ended child runs. These inputs and keys will run again if they are repeated. Unfinished jobs stay, and so do "
-        "the failed jobs and dead letters of active runs.",
+        "ended child runs. The inputs of those results and jobs will run again if they are repeated. Unfinished jobs "
+        "stay, and so do the failed jobs and dead letters of active runs.",
     )
     started = space.change("POST", "/purges", {"scopeId": run["id"], "resultsOlderThanSeconds": seconds})
     purge = wait_until_done(started, space.get)

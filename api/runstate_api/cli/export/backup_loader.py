@@ -34,6 +34,7 @@ from runstate_statemachine.primitives.tasks import costs
 from runstate_statemachine.primitives.tasks.hooks import HOOKS
 from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS
 from runstate_statemachine.primitives.work_limits.state import LIMITS
+from runstate_statemachine.runs.ended_keys import ENDED_KEYS
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store import locators
@@ -41,7 +42,7 @@ from runstate_statemachine.store.snapshot import RECORD_ERRORS, Loader, Snapshot
 from runstate_statemachine.store.tables import Table
 from runstate_statemachine.tenancy.spaces import SPACES
 
-ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS, SENT, COSTS)
+ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS, SENT, COSTS, ENDED_KEYS)
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
     *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, SETTINGS_HISTORIES),

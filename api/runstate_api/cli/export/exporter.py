@@ -22,7 +22,8 @@ their totals by model and tag. The importer charges the spending of any other bu
 Whatever keeps work from being repeated is exported too: finished messages that have a work key, ended timers that keep
 their name, and the fingerprint of a `once` key without a result, which directs other work to its own key. So are the
 ended children of active runs that have a key, but without their contents: a repeated request finds that its run has
-ended, and gets no result. Their retention starts again at the import.
+ended, and gets no result. Their retention starts again at the import. An `endedKey` line stands for such a child that
+was purged early.
 
 An unfinished task keeps its `ttlMs`. An outcome with a TTL has `expiresAt`, and as `ttlMs` the time that was left.
 Expired outcomes are omitted, except for failed tasks, which can still be retried. The API cannot backdate an outcome,
@@ -68,6 +69,7 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.budgets.state import BUDGETS
 from runstate_statemachine.primitives.once.state import DONE, FAILED, IN_RUN, ONCE, OPEN, effective_record, has_expired
+from runstate_statemachine.runs import ended_keys
 from runstate_statemachine.runs import state as run_state
 from runstate_statemachine.runs.state import RUNS, Run
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
@@ -186,6 +188,7 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     yield from _tree_lines(view, runs, named)
     yield from budget_key_lines(view, runs)
     for scope_id in sorted(runs):
+        yield from _ended_key_lines(view, scope_id)
         yield from _once_lines(view, scope_id)
     successors = {id_ for id_, members in named.retried.items() if len(members) == 1}  # an import resends one member
     finished, pending = select_messages(view, runs, named.by_gate, successors)
@@ -231,11 +234,19 @@ def _run_line(view: View, run: Run) -> Line:
     )
 
 
+def _ended_key_lines(view: View, scope_id: str) -> Iterator[Line]:
+    for ended in view.rows(ended_keys.ENDED_KEYS).ordered(ended_keys.IN_PARENT, scope_id):
+        line = {"type": "endedKey", "scopeId": scope_id, "keyDigest": ended.key_digest}
+        yield line | {"state": ended.state, "until": optional_time(ended.forget_at_ms)}
+
+
 def _once_lines(view: View, scope_id: str) -> Iterator[Line]:
     for stored in view.rows(ONCE).ordered(IN_RUN, scope_id):
         once = effective_record(view, stored)
         line = {"type": "once", "scopeId": scope_id, "key": once.key, "state": once.state}
-        line |= without_none(fingerprint=once.fingerprint or None)
+        line |= without_none(
+            fingerprint=once.fingerprint or None, ownerKey=once.owner_key or None, ownerId=once.owner_id or None
+        )
         if once.state in (DONE, FAILED) and not has_expired(view, once):
             outcome = {"result": Raw(once.result or b"null")} if once.state == DONE else {"error": once.last_error}
             yield line | outcome | expiry(view, once.expires_at_ms)

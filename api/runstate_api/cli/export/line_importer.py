@@ -23,6 +23,7 @@ from runstate_statemachine.primitives.queues.records import UNSETTLED
 from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
+from runstate_statemachine.primitives.timers.recurrence import describe_long_step
 from runstate_statemachine.schema.types import time_ms, time_text
 
 LEASE_SECONDS = 5  # a resumed import waits up to this long for the interrupted one's lease to expire
@@ -175,6 +176,9 @@ class LineImporter:
             self._call("POST", f"/scopes/{id_}/{ending}", {})
         return id_
 
+    def _ended_key(self, line: Line) -> None:
+        self._call("POST", f"/scopes/{line['scopeId']}/ended-keys", _fields(line, "scopeId"))
+
     def _ttl(self, line: Line) -> Line:
         """Return the TTL of a task or a `once` outcome, as a request field.
 
@@ -186,7 +190,7 @@ class LineImporter:
 
     def _once(self, line: Line) -> None:
         key = {"scopeId": line["scopeId"], "key": line["key"]}
-        acquire = key | HOLDER | _pick(line, "fingerprint")
+        acquire = key | HOLDER | _pick(line, "fingerprint", "ownerKey", "ownerId")
         held = _poll(lambda: _unless_held(self._call("POST", "/once/acquire", acquire | self._ttl(line))))
         if held["state"] == "ACQUIRED":
             key["token"] = held["token"]
@@ -204,12 +208,13 @@ class LineImporter:
         runnable = state not in FINISHED or ("payload" in line and not self._expires_during_replay(line))
         task = self._resend(line) if "resent" in line else self._submit(line, runnable=runnable)
         id_ = str(task["taskId"])
-        if task["state"] in FINISHED:
-            return id_
-        if "resent" not in line:
-            self._link_retries(line)
-        if state in FINISHED and "endsWithGroup" not in line:
-            self._end_task(id_, line, has_input=runnable)
+        if task["state"] not in FINISHED:
+            if "resent" not in line:
+                self._link_retries(line)
+            if state in FINISHED and "endsWithGroup" not in line:
+                self._end_task(id_, line, has_input=runnable)
+        if "received" in line:
+            self._call("POST", f"/tasks/{id_}/receive-failure", {})
         return id_
 
     def _submit(self, line: Line, *, runnable: bool) -> Line:
@@ -357,6 +362,8 @@ class LineImporter:
         fired = line.get("state") in ("ACKED", "EXPIRED")  # no request can make a firing expire
         if "cron" not in timer:
             timer["at"] = self._in_past(line["fireAt"]) if fired else line["fireAt"]
+        elif describe_long_step(timer["cron"]):
+            timer["imported"] = True
         if "name" not in line:
             id_ = self._unrecorded.take("timer", line["scopeId"], None)
             return id_ or str(self._call("POST", "/timers", timer, line)["id"])
@@ -379,7 +386,8 @@ class LineImporter:
 
     def _schedule(self, line: Line) -> str:
         self.limits.allow(line.get("requirements", {}))
-        return self._create("/schedules", line, input=line.get("payload"), payload=None)
+        imported = True if describe_long_step(line.get("cron", "")) else None
+        return self._create("/schedules", line, input=line.get("payload"), payload=None, imported=imported)
 
     def _group(self, line: Line) -> str:
         group = _fields(line, "id", "parentId") | {"parentScopeId": line["parentId"]}
@@ -413,6 +421,7 @@ class LineImporter:
         "budgetKey": _budget_key,
         "mailbox": lambda self, line: self._create("/mailboxes", line, maxAttempts=ATTEMPTS),
         "run": _run,
+        "endedKey": _ended_key,
         "workLimit": lambda self, line: self._create("/work-limits", line),
         "once": _once,
         "task": _task,

@@ -190,7 +190,9 @@ function hookBanner({ hook, hookFor }) {
   if (!hook) return null;
   const name = hook.taskId ? link(to('tasks', hook.taskId), 'failure hook') : 'failure hook';
   const blocks = hook.undo && ' A retry has to wait until it has undone the steps, and then starts from the first.';
-  return banner(h`Its ${name} ${hook.failed ? 'has failed' : 'has yet to finish'}.${blocks}`,
+  const keeps = hook.undo && hook.failed && h` Its run is not purged until you retry the hook, or give it up with
+<code>runstate cancel ${hook.taskId}</code>.`;
+  return banner(h`Its ${name} ${hook.failed ? 'has failed' : 'has yet to finish'}.${blocks}${keeps}`,
     hook.failed ? 'bad' : 'wait');
 }
 

@@ -38,7 +38,17 @@ export async function purgeRun(space: Space, scopeId: string, options: PurgeOpti
     if (isMissingRun(error, scopeId) && !erase) return; // its events can no longer be found
     throw error;
   }
-  const { skipped, hookQueue } = await wait(space, started);
+  const { skipped, hookQueue, failedUndoQueue } = await wait(space, started);
+  if (failedUndoQueue !== undefined) {
+    const cause = `a hook in queue '${failedUndoQueue}' has failed to undo one of its jobs`;
+    if (!erase) {
+      throw new ConflictError(
+        `failed to purge run ${scopeId}: ${cause}. \`runstate failed\` lists the job of that hook. Retry it, or ` +
+          'give it up with `runstate cancel`',
+      );
+    }
+    space.session.warn(`erased run ${scopeId}, although ${cause}; do that hook's work by hand`);
+  }
   if (hookQueue !== undefined) {
     throw new ConflictError(
       `failed to purge run ${scopeId}: a failure hook in queue '${hookQueue}' has yet to handle one of its jobs; ` +

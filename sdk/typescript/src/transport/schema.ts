@@ -567,6 +567,7 @@ export interface components {
             settleHold?: components["schemas"]["SettleHold"] | null;
             releaseHold?: components["schemas"]["ReleaseHold"] | null;
         };
+        EndedKeyRestored: Record<string, never>;
         EndedScope: {
             scopeId: string;
             effective: ("ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED") | null;
@@ -649,6 +650,7 @@ export interface components {
             runKey?: string;
             cause?: components["schemas"]["FailureCauseView"];
             parentId?: string;
+            received?: boolean;
         };
         FailedTasks: {
             tasks: components["schemas"]["FailedTask"][];
@@ -666,6 +668,7 @@ export interface components {
             };
             undo: boolean;
             cause?: components["schemas"]["FailureCauseView"];
+            step?: string;
         };
         FailureCause: {
             code: string;
@@ -678,6 +681,9 @@ export interface components {
             exhausted: boolean;
             budget?: string;
             key?: string;
+        };
+        FailureReceived: {
+            retriedAs?: string;
         };
         Family: {
             ancestors: components["schemas"]["TaskLink"][];
@@ -787,6 +793,7 @@ export interface components {
             cancelWithOwner?: boolean;
             ownerStep?: number | null;
             cancelWithStep?: boolean;
+            ownerOnly?: boolean;
         };
         GroupsJoinRequest: {
             taskId: string;
@@ -1306,6 +1313,8 @@ export interface components {
             leaseSeconds?: number | null;
             fingerprint?: string | null;
             ttlMs?: number | null;
+            ownerKey?: string | null;
+            ownerId?: string | null;
         };
         OnceAcquired: {
             state: "ACQUIRED" | "DONE" | "FAILED" | "HELD" | "MISMATCH";
@@ -1372,6 +1381,8 @@ export interface components {
             leaseSeconds?: number | null;
             fingerprint?: string | null;
             ttlMs?: number | null;
+            ownerKey?: string | null;
+            ownerId?: string | null;
         };
         OnceTried: {
             state: "FAILED" | "OPEN";
@@ -1521,6 +1532,7 @@ export interface components {
             freedBytes: number;
             erasedEvents?: number;
             hookQueue?: string;
+            failedUndoQueue?: string;
         };
         PurgesCreateRequest: {
             scopeId?: string | null;
@@ -1530,6 +1542,11 @@ export interface components {
                 [key: string]: string;
             } | null;
             erase?: boolean;
+        };
+        PurgesRestoreKeyRequest: {
+            keyDigest: string;
+            state: "CANCELLED" | "COMPLETED" | "EXPIRED";
+            until: string;
         };
         QuestionView: {
             id: string;
@@ -1708,6 +1725,7 @@ export interface components {
             data?: unknown;
             receivedBy?: number;
             step?: number | null;
+            offer?: boolean;
         };
         RestoredPeriod: {
             spent: string;
@@ -1831,6 +1849,7 @@ export interface components {
             ttlMs?: number | null;
             at?: string | null;
             lastTaskKey?: string | null;
+            imported?: boolean;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -2325,6 +2344,7 @@ export interface components {
             cron?: string | null;
             timeZone?: string | null;
             missed?: ("CATCH_UP" | "SKIP") | null;
+            imported?: boolean;
         };
         TimersDeclareRequest: {
             scopeId: string;
@@ -2334,6 +2354,7 @@ export interface components {
             cron?: string | null;
             timeZone?: string | null;
             missed?: ("CATCH_UP" | "SKIP") | null;
+            imported?: boolean;
             update?: boolean;
         };
         TimersPollRequest: {
@@ -3075,6 +3096,10 @@ export interface components {
             "POST /scopes/{scopeId}/complete": {
                 response: components["schemas"]["ScopeView"];
             };
+            "POST /scopes/{scopeId}/ended-keys": {
+                body: components["schemas"]["PurgesRestoreKeyRequest"];
+                response: components["schemas"]["EndedKeyRestored"];
+            };
             "GET /scopes/{scopeId}/keyed-tasks": {
                 query: {
                     exceptTaskId?: string;
@@ -3199,6 +3224,9 @@ export interface components {
             "POST /tasks/{taskId}/join": {
                 body: components["schemas"]["TasksJoinRequest"];
                 response: components["schemas"]["TaskView"];
+            };
+            "POST /tasks/{taskId}/receive-failure": {
+                response: components["schemas"]["FailureReceived"];
             };
             "POST /tasks/{taskId}/reopen": {
                 body: components["schemas"]["TasksReopenRequest"];

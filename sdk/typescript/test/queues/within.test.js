@@ -94,8 +94,8 @@ describe('a handle with `within`', { concurrency: true }, () => {
     assert.deepEqual(await areFound(queue, jobs[1], [runs[1], rs.run('named')]), [true, false]);
     assert.deepEqual(await areFound(queue, jobs[2], [rs.run('label')]), [false]);
     await runs[0].purge();
-    const successor = await send(queue, keyed(rs, 'acme'));
-    assert.deepEqual(await areFound(queue, successor, [keyed(rs, 'acme'), runs[0]]), [true, false]);
+    await assert.rejects(send(queue, keyed(rs, 'acme')), { name: 'StoppedError' });
+    assert.deepEqual(await areFound(queue, jobs[0], [keyed(rs, 'acme')]), [false]);
   });
 
   it('checks once, and follows retries', async (t) => {

@@ -2,7 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
-import { startServer } from '../support/server.js';
+import { NonRetryableError, use } from 'runstate-cluster-sdk';
+import { eventually, startServer } from '../support/server.js';
 
 describe('purging', { concurrency: true }, () => {
   test('a run is purged only after it has ended and its leases are gone', async (t) => {
@@ -17,6 +18,21 @@ describe('purging', { concurrency: true }, () => {
     await rs.purge();
     await rs.purge(); // a repeat does nothing
     await assert.rejects(run.status(), { name: 'NotFoundError' });
+  });
+
+  test('a failed undo refuses a purge, but not an erasure', async (t) => {
+    const rs = (await startServer(t)).client({ run: 'shop' });
+    const book = rs.agent('book', () => {});
+    book.onFailure(() => Promise.reject(new NonRetryableError('the airline is down')), { undo: true });
+    const request = rs.child('request', { key: 'trip' });
+    await use(request, () => book.send('acme'));
+    await request.stop();
+    const serving = rs.serve({ queues: [book.hook], handleSignals: false });
+    await eventually(async () => (await book.hook.failed()).length > 0);
+    await assert.rejects(request.purge(), { name: 'ConflictError', message: /has failed to undo/ });
+    await request.purge({ erase: true });
+    await rs.stop();
+    await serving;
   });
 
   test('an erasure removes the text or says that it cannot', async (t) => {

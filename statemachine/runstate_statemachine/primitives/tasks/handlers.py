@@ -20,7 +20,7 @@ from runstate_statemachine.primitives.queues.records import (
     UNSETTLED,
 )
 from runstate_statemachine.primitives.queues.state import Queue
-from runstate_statemachine.primitives.tasks import bulk, retries, subscriptions
+from runstate_statemachine.primitives.tasks import bulk, hooks, retries, subscriptions
 from runstate_statemachine.primitives.tasks import submission as task_submission
 from runstate_statemachine.primitives.tasks.submission import NewRunTask
 from runstate_statemachine.primitives.tasks.views import State, TaskView, state_of, task_view
@@ -210,7 +210,8 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
 def cancel(context: Context, request: CancelTask) -> TaskView:
     """Cancel a task immediately, even if it is running.
 
-    A task that has already ended is unchanged. The task keeps its input for a retry, unless `discardInput` is true.
+    A task that has already ended is unchanged, but cancelling the FAILED job of a failure hook gives that hook up. The
+    task keeps its input for a retry, unless `discardInput` is true.
 
     `byGroup` is for a caller that has decided its group. It affects only a task in a group's run or a `resent` one, and
     acts like the finalization of the group: a running task can still be completed, and the task can be reopened.
@@ -227,6 +228,8 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
     elif task.state in UNSETTLED:
         keep_input = context.feature_level >= 3 and not request.discard_input
         task = lifecycle.cancel(context, task, request.reason or CANCELLED_BY_CALLER, keep_input=keep_input)
+    else:
+        hooks.note_cancellation(context, task)
     return task_view(context, task)
 
 

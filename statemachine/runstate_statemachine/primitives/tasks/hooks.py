@@ -43,7 +43,7 @@ class Hook(Record, frozen=True):
     Attributes:
         message_id: The task that has ended.
         mailbox_id: The hook's own queue.
-        path: The task's runs. They are not purged, unless the hook has failed.
+        path: The task's runs. They are not purged, unless the hook has failed and undoes nothing.
         undoes: Whether it undoes the task's steps.
         input: The task's input, or empty if the task has kept it.
         at_ms: The lease time of the next attempt to submit it.
@@ -96,11 +96,19 @@ def count_unsubmitted(view: View, mailbox_id: str) -> int:
 
 def _queue_that_keeps(view: View, scope_id: str) -> str | None:
     """Return the name of a hook's queue that still needs a task of this run or its descendants."""
+    return _first_queue(view, KEEPING, scope_id)
+
+
+def _queue_of_failed_undo(view: View, scope_id: str) -> str | None:
+    return _first_queue(view, FAILED_UNDOS, scope_id) if view.feature_level >= 9 else None
+
+
+def _first_queue(view: View, index: Ordered[Hook], scope_id: str) -> str | None:
     rows = view.rows(HOOKS)
     if not rows.count(IN_SPACE, view.space):
         return None
     path = tuple([run.id for run in runs.lineage(view, view.rows(RUNS)[scope_id])])[::-1]
-    hook = next(rows.ordered(KEEPING, path[0], after=path), None)
+    hook = next(rows.ordered(index, view.space, after=path), None)
     return view.rows(QUEUES)[hook.mailbox_id].name if hook is not None and scope_id in hook.path else None
 
 
@@ -189,6 +197,20 @@ def note_retry(context: Context, job: Message, successor: Message) -> None:
         context.rows(HOOKS).put(replace(hook, state=SUBMITTED, job_id=successor.id))
 
 
+def note_cancellation(context: Context, job: Message) -> None:
+    """If a job is that of a hook that has failed, give the hook up."""
+    if context.feature_level >= 9 and (hook := served_by(context, job)) is not None and hook.state == FAILED:
+        _delete(context, hook)
+
+
+def _give_up_failed_undos(context: Context, scope_id: str, budget: int) -> int:
+    """Their jobs cannot be retried once the run of the hooks has ended."""
+    run = context.rows(RUNS)[scope_id]
+    if context.feature_level < 9 or not run.named or run.name != RUN_NAME:
+        return 0
+    return cleanup_hooks.delete_step(HOOKS, FAILED_UNDOS)(context, run.space, budget)
+
+
 def _expire(context: Context, hook: Hook) -> None:
     if hook.state != FAILED and (task := context.rows(MESSAGES).get(hook.message_id)) is not None:
         context.emit_payload("task.hook-expired", ("task", task.task_id), task.scope_id, event_subject(task))
@@ -220,7 +242,10 @@ IN_RUN: Ordered[Hook] = Ordered(group=lambda h: h.path[-1], order=lambda h: h.me
 IN_QUEUE: Ordered[Hook] = Ordered(group=lambda h: (h.mailbox_id, h.state), order=lambda h: h.message_id)
 # Sorted by path, so that the hooks of each subtree are adjacent.
 KEEPING: Ordered[Hook] = Ordered(
-    group=lambda h: h.path[0], order=lambda h: (*h.path, h.message_id), states=(DUE, WAITING, SUBMITTED)
+    group=lambda h: h.space, order=lambda h: (*h.path, h.message_id), states=(DUE, WAITING, SUBMITTED)
+)
+FAILED_UNDOS: Ordered[Hook] = Ordered(
+    group=lambda h: h.space if h.undoes else None, order=KEEPING.order, states=(FAILED,)
 )
 
 HOOKS = Table(
@@ -230,7 +255,7 @@ HOOKS = Table(
     space=lambda h: h.space,
     weight=lambda h: 256 + len(h.input),
     size=lambda h: len(h.input),
-    indexes=(IN_SPACE, IN_RUN, IN_QUEUE, KEEPING),
+    indexes=(IN_SPACE, IN_RUN, IN_QUEUE, KEEPING, FAILED_UNDOS),
     due=(
         Due("hooks.submit", "lease", at=lambda h: h.at_ms, run=_on_due, states=(DUE,)),
         # A submitted one ends with its job, which has the same deadline.
@@ -241,5 +266,6 @@ HOOKS = Table(
 lifecycle.FAILURE_OBSERVERS.append(_task_ended)
 lifecycle.KEEP_CHECKS.append(lambda view, task: find(view, task) is not None)
 cleanup_hooks.FAILURE_HOOK_CHECKS.append(_queue_that_keeps)
-cleanup_hooks.register_run("failure_hooks", remove=_remove)
+cleanup_hooks.FAILED_UNDO_CHECKS.append(_queue_of_failed_undo)
+cleanup_hooks.register_run("failure_hooks", end=_give_up_failed_undos, remove=_remove)
 cleanup_hooks.register_space("failure_hooks", cleanup_hooks.delete_step(HOOKS, IN_SPACE))

@@ -122,9 +122,9 @@ def test_ended_run_keeps_its_jobs_under_its_key_but_not_under_its_name(client, q
     assert is_found(queue, jobs[0], client.child(key="acme"))
     assert [is_found(queue, jobs[1], run) for run in (named, client.run(f"{name} 2"))] == [True, False]
     keyed.purge()
-    successor = send(queue, client.child(key="acme"))
-    assert [is_found(queue, job, client.child(key="acme")) for job in (jobs[0], successor)] == [False, True]
-    assert not is_found(queue, successor, keyed)
+    with pytest.raises(runstate.StoppedError):
+        send(queue, client.child(key="acme"))
+    assert not is_found(queue, jobs[0], client.child(key="acme"))
 
 
 def test_run_that_has_a_name_only_as_its_label_is_not_the_run_of_that_name(client, queue, name):

@@ -47,9 +47,13 @@ class Service:
         elif parent.refusal or tags | parent.tags != parent.tags | tags:
             assert got.code == (parent.refusal or "VALIDATION_FAILED")
         else:
-            assert got.status == 201
             has_row = key is not None or not tags.keys() <= parent.tags.keys()
-            self.model.runs.append(Run(got["id"], parent, key, parent.tags | tags, has_row))
+            run = Run(got["id"], parent, key, parent.tags | tags, has_row)
+            if (until_ms := self.model.keeps_key_until_ms(parent, key)) > self.model.now_ms:
+                run.ended_ms = self.model.now_ms
+                run.kept_until_ms = until_ms
+            assert got.status == (200 if run.refusal else 201)
+            self.model.runs.append(run)
 
     def end(self, run: Run, operation: str) -> None:
         assert self.driver.do(operation, scope_id=run.id).code == ("NOT_FOUND" if run.gone else "")

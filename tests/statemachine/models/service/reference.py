@@ -124,6 +124,12 @@ class Reference:
     def child(self, parent: Run, key: str | None) -> Run | None:
         return next((run for run in self.runs if key and (run.parent, run.key, run.gone) == (parent, key, False)), None)
 
+    def keeps_key_until_ms(self, parent: Run, key: str | None) -> int:
+        """Return the end of the retention period of the last child with this key, or 0."""
+        return max(
+            (run.kept_until_ms for run in self.runs if key and (run.parent, run.key) == (parent, key)), default=0
+        )
+
     def with_key(self, run: Run, key: str) -> list[Task]:
         return [task for task in self.tasks if task.run is run and task.key == key]
 
