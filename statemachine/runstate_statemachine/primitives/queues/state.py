@@ -7,7 +7,7 @@ changes it. The mode never changes.
 A paused queue accepts work and lets running deliveries finish, but starts none. Deadlines and delays keep running.
 """
 
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -29,6 +29,8 @@ UNDO = "UNDO"
 HOOK_SUFFIX = ".on_failure"  # of the name of a hook's queue
 ATTEMPTS_DEFAULT = 5
 QUEUES_MAX = 10_000  # per space; the list is not paginated
+
+KeyedBy: TypeAlias = Literal["INPUT", "SEND", "CALLER"]
 
 event_types(
     mailbox_created="a queue was created",
@@ -58,6 +60,18 @@ class Settings(Record, frozen=True):
     on_failure: str | UnsetType = UNSET
 
 
+class JobOptions(Record, frozen=True):
+    """How a queue's workers define its tasks, for producers that lack that definition.
+
+    `keyedBy` says whether a task's key is a hash of its INPUT, is new for each SEND, or comes from the CALLER's code.
+    """
+
+    keyed_by: KeyedBy
+    partitioned: bool
+    ttl_ms: int | None
+    per_partition: int | None
+
+
 class Queue(Record, frozen=True):
     """A named queue. `mode` is WORK (competing consumers) or INBOX (strict FIFO, one message at a time per run)."""
 
@@ -69,6 +83,7 @@ class Queue(Record, frozen=True):
     created_at_ms: int
     paused_at_ms: int | UnsetType = UNSET  # wall time
     hook_id: str | UnsetType = UNSET  # the queue of its failure hook, while it has one
+    job_options: JobOptions | UnsetType = UNSET  # of the last worker that has stated them
 
     @property
     def paused(self) -> bool:

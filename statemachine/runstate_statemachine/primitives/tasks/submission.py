@@ -16,7 +16,7 @@ from runstate_statemachine.primitives.queues.operations import requirements
 from runstate_statemachine.primitives.queues.operations.requirements import LATER_FIELDS, Requirements
 from runstate_statemachine.primitives.queues.records import BY_KEY, BY_SUBMISSION, FAILED, Message, message_id_of
 from runstate_statemachine.primitives.queues.selection import dispatch
-from runstate_statemachine.primitives.queues.state import INBOX, Queue
+from runstate_statemachine.primitives.queues.state import INBOX, KeyedBy, Queue
 from runstate_statemachine.primitives.tasks import labels, options
 from runstate_statemachine.primitives.tasks.options import TaskOptions, Traceparent, Tracestate
 from runstate_statemachine.primitives.work_limits import state as work_limits
@@ -45,6 +45,13 @@ _FIELD_LEVELS = {
     "retried_at": 4,
     "origin_id": 4,
     "parent_id": 6,
+    "keyed_by": 9,
+}
+
+_KEY_REMEDIES = {
+    "CALLER": "compute each job's key; pass their `key` function",
+    "SEND": "make each send a new job; define it with `agent`, and without `ttl`",
+    "INPUT": "give equal inputs one job; define it with `queue`, or pass their `ttl`",
 }
 
 ENDED_EVENTS = (  # events that a request can emit when it ends a task
@@ -66,6 +73,8 @@ class NewTask(TaskOptions, frozen=True):
     A handler passes the `retriedAt` of its own task on. It passes that task's ID as `parentId`, which is ignored
     if no such task exists. An import passes `originId`. With `unstreamed`, streams show only the
     questions of the task and of those below it. `POST /tasks` describes the other fields.
+
+    With `keyedBy`, which says where `taskKey` comes from, the queue's `jobOptions` apply to the task.
     """
 
     task_key: Key
@@ -83,6 +92,7 @@ class NewTask(TaskOptions, frozen=True):
     tracestate: Tracestate | None = None
     parent_id: Id | None = None
     unstreamed: bool = False
+    keyed_by: KeyedBy | None = None
 
 
 class NewRunTask(NewTask, frozen=True, kw_only=True):
@@ -109,6 +119,24 @@ def later_fields(new: type[NewTask], *, bulk: bool = False) -> dict[str, int]:
     if bulk:  # the `since` of these operations already covers the fields of level 2
         return {f"tasks.{JSON_NAMES[name]}": level for name, level in own.items() if level > 2}
     return LATER_FIELDS | own
+
+
+def with_job_options[T: NewTask](queue: Queue, new: T) -> T:
+    """Return a task with its queue's options, if its producer asks for them. Raises CONFLICT if they cannot apply."""
+    stored = queue.job_options
+    if new.keyed_by is None or stored is UNSET:
+        return new
+    problem = None
+    if new.keyed_by not in (stored.keyed_by, "CALLER"):
+        problem = _KEY_REMEDIES[stored.keyed_by]
+    elif stored.partitioned and new.partition is None:
+        problem = "put each job in a partition; pass their `partition` function"
+    if problem is not None:
+        text = f"this producer defines queue {queue.name!r} differently from its workers, which {problem}"
+        raise ApiError(CONFLICT, text, reason="options_differ")
+    if isinstance(new, NewRunTask) and new.ttl_ms is None:
+        new = replace(new, ttl_ms=stored.ttl_ms)
+    return replace(new, per_partition=new.per_partition or stored.per_partition)
 
 
 def check_options(queue: Queue, new: NewTask) -> None:
@@ -211,8 +239,10 @@ def _shorten_ttl(context: Context, task: Message, ttl_ms: int) -> Message:
 def submit(context: Context, run: Run, queue: Queue, new: NewTask, submission_id: str | None = None) -> Message:
     """Create a task in an active run, after `find_existing` has returned None.
 
-    Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
+    Raises CONFLICT, NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or
+    DEADLINE_EXCEEDED.
     """
+    new = with_job_options(queue, new)
     check_options(queue, new)
     required = None if new.requirements is None else requirements.resolve(context, new.requirements)
     limit_id = "" if new.work_limit is None else work_limits.find_nearest(context, run, new.work_limit).id

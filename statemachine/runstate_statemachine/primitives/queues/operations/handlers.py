@@ -19,9 +19,10 @@ from runstate_statemachine.primitives.queues.counts import counts
 from runstate_statemachine.primitives.queues.operations import requirements
 from runstate_statemachine.primitives.queues.operations.requirements import LATER_FIELDS, Requirements, RequirementsView
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS
-from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, WORK, Queue, Settings
+from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, WORK, JobOptions, KeyedBy, Queue, Settings
+from runstate_statemachine.primitives.tasks.options import PerPartition
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
-from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, time_text
+from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, TtlMs, time_text
 from runstate_statemachine.tenancy.authorization import authenticate
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
@@ -83,6 +84,14 @@ class ChangeQueue(Request, frozen=True):
     on_failure: OnFailure | None = None
 
 
+class SetJobOptions(Request, frozen=True):
+    mailbox_id: Id
+    keyed_by: KeyedBy
+    partitioned: bool = False
+    ttl_ms: TtlMs | None = None
+    per_partition: PerPartition | None = None
+
+
 class GetQueue(Request, frozen=True):
     mailbox_id: Id
 
@@ -103,7 +112,8 @@ class MailboxSettings(Response, frozen=True):
     """A queue and its settings.
 
     `backlogLimit` is null if there is no limit. `requirements` apply to tasks that have none of their own, and are null
-    if the queue has none. `paused` may be absent if it is false. `onFailure` is absent unless it has been declared.
+    if the queue has none. `paused` may be absent if it is false. `onFailure` and `jobOptions` are absent unless they
+    have been declared.
     """
 
     id: str
@@ -117,6 +127,7 @@ class MailboxSettings(Response, frozen=True):
     created_at: str
     paused: bool | UnsetType = UNSET
     on_failure: str | UnsetType = UNSET
+    job_options: JobOptions | UnsetType = UNSET
 
 
 class MailboxView(MailboxSettings, frozen=True, kw_only=True):
@@ -252,6 +263,38 @@ def change(context: Context, request: ChangeQueue) -> MailboxSettings:
         if value != after[name]:
             settings_history.remember(context, queue.id, name, _as_change(context, name, value))
     return _settings(context, changed)
+
+
+def _job_options(request: SetJobOptions) -> JobOptions:
+    if request.per_partition is not None and not request.partitioned:
+        raise ApiError(VALIDATION_FAILED, "perPartition: requires partitioned")
+    return JobOptions(request.keyed_by, request.partitioned, request.ttl_ms, request.per_partition)
+
+
+def _lookup_job_options(view: View, request: SetJobOptions) -> MailboxSettings | None:
+    queue = queues.find(view, request.mailbox_id)
+    return _settings(view, queue) if queue.job_options == _job_options(request) else None
+
+
+@operation(
+    "mailboxes.set-job-options",
+    "PUT /mailboxes/{mailboxId}/job-options",
+    idempotent=True,
+    lookup=_lookup_job_options,
+    when_full=True,
+    audit=Audit.FULL,
+    errors=(NOT_FOUND,),
+    since=9,
+)
+def set_job_options(context: Context, request: SetJobOptions) -> MailboxSettings:
+    """Store how a queue's workers define its tasks. Each worker calls this at its start, and the last call applies.
+
+    A task that is submitted with `keyedBy` gets this `ttlMs` and `perPartition`, unless it has its own. Its submission
+    fails with CONFLICT if its `keyedBy` is neither this one nor CALLER, or if the queue is `partitioned` and the task
+    has no partition. Other tasks are unaffected.
+    """
+    queue = msgspec.structs.replace(queues.find(context, request.mailbox_id), job_options=_job_options(request))
+    return _settings(context, context.rows(QUEUES).put(queue))
 
 
 @operation(
@@ -426,4 +469,5 @@ def _settings(view: View, queue: Queue) -> MailboxSettings:
         created_at=time_text(queue.created_at_ms),
         paused=queue.paused or UNSET,
         on_failure=queue.settings.on_failure,
+        job_options=queue.job_options,
     )
