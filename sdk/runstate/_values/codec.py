@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 from runstate._values.annotations import compile_annotation
 from runstate._values.comparison import Comparison
-from runstate._values.dropped import report_dropped
+from runstate._values.dropped import find_dropped, report_dropped
 from runstate._values.encoding import Encoder, is_form, serialize
 from runstate._values.shapes import ANY, Loader, Mismatch, Shape
 from runstate._values.signatures import MISSING, Site, function_name, input_annotation, result_annotation
@@ -90,11 +90,11 @@ class Codec:
         except RecursionError:
             raise self._refusal(f"it is not JSON-serializable, because {_TOO_DEEP}") from None
 
-    def decode(self, data: Any) -> Any:
+    def decode(self, data: Any, *, strict: bool = False) -> Any:
         """Return the value that JSON data stands for.
 
         Raises:
-            ValidationError: The data does not fit the annotation.
+            ValidationError: The data does not fit the annotation. With `strict`, that includes an unknown field.
         """
         self.check()
         if self._left_behind is not None:
@@ -111,7 +111,14 @@ class Codec:
                 f"failed to restore {self._subject} as {self._annotation}: {problem}. "
                 "Correct the annotation or the code that produced the value."
             ) from problem.__cause__
-        report_dropped(value, data, self._shape)
+        if dropped := find_dropped(value, data, self._shape):
+            if strict:
+                kind, key = min(dropped)
+                raise ValidationError(
+                    f"failed to restore {self._subject} as {self._annotation}: {kind} lacks the field {key!r:.80}. "
+                    'Deploy the code that reads it, or use a pydantic model with extra="ignore" to drop it.'
+                )
+            report_dropped(dropped)
         return value
 
     def _serialize(self, data: Any) -> bytes:

@@ -61,6 +61,12 @@ def reads_any_key(kind: Any) -> bool:
     return keeps or getattr(kind, "__pydantic_custom_init__", False) or any(v.info.mode != "after" for v in validators)
 
 
+def ignores_unknown_keys(kind: Any) -> bool:
+    """Return whether a class says `extra="ignore"` itself. That is also pydantic's default, which does not count."""
+    config = getattr(kind, "model_config" if hasattr(kind, "model_fields") else "__pydantic_config__", {})
+    return bool(config.get("extra") == "ignore")
+
+
 def generic_origin(kind: type) -> type:
     """Return `Box` for the model class `Box[int]`, and any other class unchanged."""
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
