@@ -40,6 +40,12 @@ export function waiterFields(space: Space): { taskId: string | undefined } {
   return { taskId: callingJob(space)?.taskId };
 }
 
+/** Returns the fields by which a failure hook that undoes the calling job forgets a `once` result. */
+export function onceOwner(space: Space): { ownerKey?: string | undefined; ownerId?: string | undefined } {
+  const job = callingJob(space);
+  return job?.delivery.message.hasHook ? { ownerKey: job.taskKey, ownerId: job.originId } : {};
+}
+
 /** Returns the grace period of a call that starts now: that of its job, or else the client's. */
 export function callGraceMs(space: Space): number {
   return currentJob()?.delivery.lease.graceMs ?? space.connection.config.outageGraceMs ?? 0;
@@ -78,7 +84,7 @@ export class JobContext {
   /** What the job's error should add if the handler's own error fails the attempt. */
   remedy: string | undefined;
   /** The rules under which the job began. They also apply to its unrecorded calls, such as those in `once`. */
-  origin = { keysSendsByInput: false, keysOnceByArguments: false };
+  origin = { keysSendsByInput: false, keysOnceByArguments: false, sharesNamedGathers: false };
   readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;

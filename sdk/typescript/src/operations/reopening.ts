@@ -36,6 +36,16 @@ export async function reopen(
   }
 }
 
+/**
+ * Reports that the calling job gets a task's failure. It may replace the task, so a bulk retry must leave that out from
+ * now on. Returns the ID of the successor if a retry came first.
+ */
+export async function receiveFailure(space: Space, task: Task, { signal }: Wait): Promise<string | undefined> {
+  if (task.state !== 'FAILED' || task.parentId === undefined) return undefined;
+  const send = () => space.call('POST /tasks/{taskId}/receive-failure', { params: { taskId: task.id }, signal });
+  return (await retryTransient(space, send, { signal })).retriedAs;
+}
+
 /** Resolves when `reopen` is worth repeating, or when the wait is over. */
 export async function waitForUndo(space: Space, { hookId }: Undo, wait: Wait): Promise<void> {
   if (hookId === undefined) return sleep(Math.min(UNDO_POLL_MS, (wait.until ?? Infinity) - now()), wait.signal);

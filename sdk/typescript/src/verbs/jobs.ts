@@ -19,7 +19,7 @@ import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../
 import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
 import { isReference, pack, type Packed, unescaped, unpack } from '../operations/payloads.js';
-import { isOldFailure, reopen, waitForUndo } from '../operations/reopening.js';
+import { isOldFailure, receiveFailure, reopen, waitForUndo } from '../operations/reopening.js';
 import { unstreamed } from '../operations/streams/choices.js';
 import { checkCursor, type Extra, Subscription } from '../operations/streams/subscriptions.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
@@ -158,7 +158,8 @@ export class Job<R = unknown> {
     const until = now() + ms;
     const space = this.#space;
     const abortable = isOwnSignal(signal);
-    const retriedAt = callingJob(this.#space)?.retriedAt;
+    const caller = callingJob(space);
+    const retriedAt = caller?.retriedAt;
     const timedOut = (): TimeoutError =>
       new TimeoutError(
         `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
@@ -172,8 +173,10 @@ export class Job<R = unknown> {
         if (observer) observer.targets = [{ taskId }];
       };
       const task = await this.#latest(wait);
-      if (!isOldFailure(task, retriedAt)) return task;
-      const { successorId, undo } = await reopen(space, task.id, { retriedAt }, wait);
+      if (caller === undefined) return task;
+      const reopened = isOldFailure(task, retriedAt) ? await reopen(space, task.id, { retriedAt }, wait) : {};
+      const { undo } = reopened;
+      const successorId = undo ? undefined : (reopened.successorId ?? (await receiveFailure(space, task, wait)));
       if (undo) {
         if (now() >= (wait.until ?? Infinity)) return { ...task, state: 'PENDING' };
         waitFor(undo.hookId ?? task.id);

@@ -75,7 +75,7 @@ for (const end of ['cancel', 'timeout']) {
       const reserve = async () => (order.push('started'), await mayReturn.promise, void order.push('reserved'));
       const options = { attempts: 1, lease: '5s', timeout: end === 'timeout' ? 0.5 : undefined, durable: isDurable };
       const book = scene.rs.queue('flights', isDurable ? step(reserve, { name: 'reserve' }) : reserve, options);
-      book.onFailure(() => void order.push('hook'));
+      book.onFailure(() => void order.push('hook'), { undo: false });
       scene.serve();
       const job = await book.send('LH 400');
       await eventually(() => order.length > 0);
@@ -96,7 +96,7 @@ test('starts the hook of a cancelled job before its lease ends, although its han
   const told = [];
   const wait = step(() => sleep(600_000, undefined, { signal: context().signal }), { name: 'wait' });
   const book = scene.rs.agent('flights', () => wait(), { lease: '10m' });
-  book.onFailure((failure) => void told.push(failure.reason));
+  book.onFailure((failure) => void told.push(failure.reason), { undo: false });
   scene.serve();
   const job = await book.send('LH 400');
   await eventually(async () => (await job.steps()).length > 0);
@@ -129,9 +129,10 @@ test('lists and retries a failed hook, and leaves out sub-agents on request', as
     throw new NonRetryableError(role);
   };
   const queue = scene.rs.agent('trips', handle);
-  queue.onFailure(({ input }) => {
+  const hook = ({ input }) => {
     if (input === 'lead' && calls++ === 0) throw new NonRetryableError('a bug');
-  });
+  };
+  queue.onFailure(hook, { undo: false });
   const worker = scene.serve();
   await queue.send('lead');
   await eventually(async () => (await queue.hook.failed()).length > 0);
@@ -142,10 +143,56 @@ test('lists and retries a failed hook, and leaves out sub-agents on request', as
   assert.equal((await queue.failed())[0].input, 'member');
 });
 
+for (const how of ['call', 'gather']) {
+  test(`leaves out of a bulk retry only the sub-agent whose failure a lead has received: ${how}`, async (scene) => {
+    const handle = async (role) => {
+      if (role === 'lead') {
+        await queue.send('receipt');
+        await (how === 'call' ? queue('flight') : queue.gather(['flight'])).catch(() => {});
+      }
+      throw new NonRetryableError(role);
+    };
+    const queue = scene.rs.agent('trips', handle);
+    const worker = scene.serve();
+    await queue.send('lead');
+    await eventually(async () => (await queue.failed()).length === 3);
+    await worker.stop();
+    assert.equal(await queue.retryFailed(), 2);
+    assert.equal((await queue.failed())[0].input, 'flight');
+    assert.equal(await queue.retryFailed({ skipSubAgents: false }), 1);
+  });
+}
+
+for (const how of ['once', 'stacked once', 'named gather']) {
+  test(`repeats the stored work of an undone job, and no other: ${how}`, async (scene) => {
+    const { rs } = scene;
+    const done = [];
+    const note = (what) => void done.push(what);
+    const fares = rs.once(() => note('fares'), { name: 'fares' });
+    const seats = rs.queue('seats', note);
+    const reserve =
+      how === 'named gather'
+        ? (seat) => seats.gather([seat], { name: 'seats' })
+        : rs.once(how === 'once' ? note : rs.slots('desk', note, { max: 1 }), { name: 'reserve' });
+    const book = rs.agent('flights', async (seat) => {
+      await fares();
+      await reserve(seat);
+      if (!done.includes('released')) throw new NonRetryableError('the bank is down');
+    });
+    book.onFailure(() => note('released'), { undo: true });
+    await fares();
+    scene.serve();
+    const job = await book.send('14A');
+    await eventually(async () => done.includes('released') && !(await hookOf(scene, job)));
+    await (await job.retry()).result();
+    assert.deepEqual(done, ['fares', '14A', 'released', '14A']);
+  });
+}
+
 test('serves only a hook beyond the end of the run of the hooks, until its own run ends', async (scene) => {
   const told = [];
   const book = scene.rs.agent('flights', () => ask('Book it?'));
-  book.onFailure(({ input }) => void told.push(input));
+  book.onFailure(({ input }) => void told.push(input), { undo: false });
   const request = scene.rs.child('request');
   await use(request, () => book.send('first'));
   await request.stop();
@@ -162,10 +209,11 @@ test('serves only a hook beyond the end of the run of the hooks, until its own r
 test('refuses invalid hooks, and a change of undo without setup', async ({ rs, server }) => {
   const hook = () => {};
   const book = rs.agent('flights', hook);
-  book.onFailure(hook);
+  assert.throws(() => book.onFailure(hook), /ConfigError: .* is durable, .* Pass \{ undo: true \} if/);
+  book.onFailure(hook, { undo: false });
   assert.throws(() => rs.agent('other').onFailure(hook), /has no handler/);
   assert.throws(() => rs.queue('other', hook).onFailure(hook, { undo: true }), /has no steps to undo/);
-  assert.throws(() => book.onFailure(hook), /already has a hook/);
+  assert.throws(() => book.onFailure(hook, { undo: false }), /already has a hook/);
   assert.throws(() => book.hook.onFailure(hook), /is a hook itself/);
   assert.throws(() => book.onFailure(hook, { ttl: '1h' }), /ttl does not apply/);
   await assert.rejects(book.hook.send('tsk_1'), /gets its jobs from the cluster/);

@@ -107,7 +107,7 @@ describe('a named gather', { concurrency: true }, () => {
     await Promise.all([rs.stop(), stopped]);
   });
 
-  it('gives a new job with the same key new results, and warns a job with another key', async (t) => {
+  it('gives each job its own results, and a caller outside a job those of the first', async (t) => {
     const { rs, serve, server } = await start(t);
     let price = 0;
     const quote = rs.queue('quote', () => ++price);
@@ -116,10 +116,6 @@ describe('a named gather', { concurrency: true }, () => {
     serve();
     assert.deepEqual([await refresh(true), await refresh(true), await refresh(false)], [[1], [2], [3]]);
     assert.deepEqual([await quote.gather(['a'], { name }), server.warnings], [[3], []]);
-    assert.deepEqual([await other(1), await other(2)], [[3], [3]]);
-    assert.match(
-      server.warnings.join('\n'),
-      /^runstate: gather .parts.: .* another job started.*context\(\).key in the name.$/,
-    );
+    assert.deepEqual([await other(1), await other(2), server.warnings], [[4], [5], []]);
   });
 });

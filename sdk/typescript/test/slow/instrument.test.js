@@ -460,7 +460,7 @@ test('does not report a failure hook without a model call', async (s, t) => {
   meter.instrument(url);
   const bookings = s.rs.agent('bookings', () => assert.fail('the card was declined'), { attempts: 1 });
   const called = Promise.withResolvers();
-  bookings.onFailure(() => called.resolve());
+  bookings.onFailure(() => called.resolve(), { undo: false });
   const stop = new AbortController();
   const worker = s.rs.serve({ queues: [bookings], signal: stop.signal });
   await bookings.send('ticket');

@@ -15,8 +15,8 @@ export interface FailedOptions extends Abortable {
 
 export interface RetryFailedOptions extends FailedOptions {
   /**
-   * Whether to leave out the jobs that another job has sent. That lead may have dealt with their failure, and its own
-   * retry reopens those that it needs.
+   * By default, a job is left out if a lead has received its failure. That lead may have replaced it, and its own retry
+   * reopens the jobs that it needs. `false` retries those too. `true` leaves out every job that another job has sent.
    */
   skipSubAgents?: boolean | undefined;
 }
@@ -64,16 +64,25 @@ export async function retryFailed(queue: Source, options: RetryFailedOptions): P
   const space = queue.run.space.pin();
   const selection = await select(queue, options, 'retryFailed');
   let retried = 0;
+  let leftOut = 0;
+  let skipped = 0;
   let cursor: string | undefined;
   do {
-    const body = { ...selection, cursor, ...(skipSubAgents && { skipSubAgents }) };
+    const body = { ...selection, cursor, skipSubAgents };
     const page = await retryWhileBusy(
       space,
       (sending) => space.call('POST /failed-tasks/retry', { body, ...sending }),
       options.signal,
     );
     retried += page.changed;
+    leftOut += page.leftOut ?? 0;
+    skipped += page.skipped;
     cursor = page.nextCursor ?? undefined;
   } while (cursor !== undefined);
+  space.session.info(
+    `retryFailed: retried ${retried}, left out ${leftOut} that a lead may have replaced, and skipped ${skipped} that ` +
+      'cannot be retried',
+    true,
+  );
   return retried;
 }

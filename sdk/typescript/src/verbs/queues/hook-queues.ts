@@ -32,18 +32,26 @@ interface HookAgent {
 export function hookAgent(queue: Owner, hook: AnyFunction, given: unknown): HookAgent {
   checkFunction(hook, 'onFailure');
   if (!isPlainObject(given)) throw new ConfigError(`onFailure: the options must be an object, not ${show(given)}`);
-  const { undo = false, ...options } = given;
-  if (typeof undo !== 'boolean') throw new ConfigError(`undo: must be true or false, not ${show(undo)}`);
+  const { undo, ...options } = given;
+  if (undo !== undefined && typeof undo !== 'boolean') {
+    throw new ConfigError(`undo: must be true or false, not ${show(undo)}`);
+  }
   const refused = REFUSED_OPTIONS.find((name) => name in options);
   if (refused !== undefined) throw new ConfigError(`onFailure: ${refused} does not apply to a hook; omit it`);
   const problem = obstacle(queue, undo);
   if (problem !== undefined) throw new ConfigError(`onFailure: queue '${queue.name}' ${problem}`);
-  return { name: queue.name + SUFFIX, handler: hookHandler(hook, undo), options, undo };
+  return { name: queue.name + SUFFIX, handler: hookHandler(hook, undo ?? false), options, undo: undo ?? false };
 }
 
-function obstacle({ hookOf, handler, durable, hook }: Owner, undo: boolean): string | undefined {
+function obstacle({ hookOf, handler, durable, hook }: Owner, undo: boolean | undefined): string | undefined {
   if (hookOf) return 'is a hook itself. A hook that fails starts no other, so alert on its failed jobs instead';
   if (!handler) return 'has no handler. Define the hook on the queue that the worker defines';
   if (undo && !durable) return 'has no steps to undo. Define it with `runstate.agent`, or omit undo';
+  if (undo === undefined && durable) {
+    return (
+      'is durable, so a retry replays the steps that the hook may have undone. Pass { undo: true } if the hook ' +
+      'releases or reverses anything that the job has done, and { undo: false } otherwise'
+    );
+  }
   return hook ? 'already has a hook. A queue has one, so call both functions from it' : undefined;
 }

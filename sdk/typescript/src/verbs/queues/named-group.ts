@@ -25,16 +25,10 @@ export async function joinNamedGroup(
 ): Promise<Wire<'GroupCreated'>> {
   const caller = callingJob(space);
   const owner = caller?.originId === undefined ? undefined : { ownerKey: caller.taskKey, ownerId: caller.originId };
-  const body = { ...fields, ...owner, fingerprint: fingerprint(jobs) };
+  const ownerOnly = caller && !caller.origin.sharesNamedGathers;
+  const body = { ...fields, ...owner, ownerOnly, fingerprint: fingerprint(jobs) };
   try {
-    const group = await space.call('POST /task-groups', { body, signal });
-    if (owner && group.ownerKey !== undefined && group.ownerKey !== owner.ownerKey) {
-      space.session.warnOnce(
-        `gather '${fields.name}': this job continues a gather that another job started, and gets its results. ` +
-          'To give each job its own, put context().key in the name.',
-      );
-    }
-    return group;
+    return await space.call('POST /task-groups', { body, signal });
   } catch (error) {
     if (!(error instanceof ConflictError && 'differs' in error.details)) throw error;
     const differs = error.details.differs as string[];
