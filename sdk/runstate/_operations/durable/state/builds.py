@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import takewhile
 from typing import Any
 
 from runstate._operations.consuming.verdicts import Verdict
@@ -50,7 +49,7 @@ async def decline_after(execution: Execution, verdict: Verdict) -> dict[str, Any
     if verdict.job != "retry":
         return None
     is_outage = verdict.cause is not None or execution.has_model_failed
-    if _is_in_replay(execution) or not (is_outage or _has_taken_over(store)):
+    if _is_in_replay(execution) or not (is_outage or _is_responsible(store)):
         return await decline_fields(execution)
     return None
 
@@ -60,14 +59,17 @@ def _fields(store: Store, others: Iterable[str | None]) -> dict[str, Any]:
     return {"build": store.history.build, "recordedBy": names[:BUILDS_MAX]}
 
 
-def _has_taken_over(store: Store) -> bool:
-    """Return whether this build has completed a step since the last call of another."""
+def _is_responsible(store: Store) -> bool:
+    """Return whether this build has run the last completed step, or else the first call.
+
+    Only one build has, so an error that all builds have still fails the job.
+    """
     history = store.history
     with store.lock:
-        calls = sorted(history.records_with("key"), key=lambda call: -call.number)
-        own = takewhile(lambda call: call.body.get("build") == history.build, calls)
-        outcomes = [history.outcome_of(call) for call in own if call.kind == "step"]
-    return any(outcome is not None and not outcome.failed for outcome in outcomes)
+        calls = sorted(history.records_with("key"), key=lambda call: call.number)
+        outcomes = {call: history.outcome_of(call) for call in calls if call.kind == "step"}
+    completed = [call for call, outcome in outcomes.items() if outcome is not None and not outcome.failed]
+    return all(call.body.get("build") == history.build for call in completed[-1:] or calls[:1])
 
 
 def _is_in_replay(execution: Execution) -> bool:

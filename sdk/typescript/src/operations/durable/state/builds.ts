@@ -39,7 +39,7 @@ export function declineAfter(execution: Execution, { job, blamed, cause }: Verdi
   // A framework throws its own error for a tool that is gone. Any other final error is the handler's decision.
   if (job !== 'retry') return undefined;
   const isOutage = cause !== undefined || execution.hasModelFailed;
-  return isInReplay(execution) || !(isOutage || hasTakenOver(history)) ? declineFields(execution) : undefined;
+  return isInReplay(execution) || !(isOutage || isResponsible(history)) ? declineFields(execution) : undefined;
 }
 
 function fieldsOf(history: History, others: (string | undefined)[]): Wire<'Decline'> {
@@ -47,12 +47,18 @@ function fieldsOf(history: History, others: (string | undefined)[]): Wire<'Decli
   return { build: history.build!, recordedBy: names.slice(0, BUILDS_MAX) };
 }
 
-/** Returns whether this build has completed a step since the last call of another. */
-function hasTakenOver(history: History): boolean {
+/**
+ * Returns whether this build has run the last completed step, or else the first call.
+ *
+ * Only one build has, so an error that all builds have still fails the job.
+ */
+function isResponsible(history: History): boolean {
   const calls = history.recordsWith('key').sort((a, b) => a.number - b.number);
-  const own = calls.slice(calls.findLastIndex(({ body }) => body.build !== history.build) + 1);
-  const outcomes = own.filter(({ kind }) => kind === 'step').map((start) => history.outcomeOf(start));
-  return outcomes.some((outcome) => outcome !== undefined && !outcome.failed);
+  const completed = calls.findLast((call) => {
+    const outcome = history.outcomeOf(call);
+    return call.kind === 'step' && outcome !== undefined && !outcome.failed;
+  });
+  return (completed ?? calls[0])?.body.build === history.build;
 }
 
 /** Returns whether the history has a record that the attempt has not reached. */
