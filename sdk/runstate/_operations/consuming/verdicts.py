@@ -24,6 +24,7 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._transport.encoding import drop_none
 
 _FINAL = "_final"  # the attribute with which `mark_final` marks an error
+_DIFFERENCES = ("input_differs", "options_differ")  # between a send and what its key or its queue has stored
 # How providers say that a request exceeds the context window, the size of a body, or a whole limit on tokens.
 _OVERSIZED = re.compile(
     r"context_length_exceeded|request_too_large|maximum context (length|limit)|exceeds? (the )?context (window|limit)"
@@ -121,7 +122,8 @@ def _find_final(failures: list[BaseException], non_retryable: tuple[type[Excepti
     for each in failures:
         # A cycle of results recurs, unlike one that involves the timed waits for slots or claims.
         is_cycle = isinstance(each, errors.DeadlockError) and not isinstance(each, errors.TimeoutError)
-        if is_cycle or _FINAL in vars(each) or isinstance(each, (errors.NonRetryableError, *non_retryable)):
+        differs = isinstance(each, errors.ConflictError) and each.details.get("reason") in _DIFFERENCES
+        if is_cycle or differs or _FINAL in vars(each) or isinstance(each, (errors.NonRetryableError, *non_retryable)):
             return each
     return None
 

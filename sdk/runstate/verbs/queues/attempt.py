@@ -40,7 +40,7 @@ from runstate._operations.durable.state.routines import Execution
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock, tracing
 from runstate._runtime.loop import private_loop, run_async
-from runstate._runtime.reporting import report, report_once
+from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._runtime.threads import ReusedThreads, is_async, start_in_thread
 from runstate._session.lease import Lease
@@ -243,10 +243,12 @@ class Attempt(CallHooks):
         return self._is_in_handler or bool(self._durable and self._durable.routines)
 
     def _decode_input(self, data: Any) -> Any:
+        has_begun = False
         if self._durable is not None:
             self._durable.dates.note_source(data)
+            has_begun = self._durable.store.history.newest_call() is not None
         try:
-            return self._queue.codecs.input.decode(data)
+            return self._queue.codecs.input.decode(data, strict=not has_begun)
         except ValidationError as error:
             raise builds.written_by(error, ()) from error.__cause__  # the build of a producer is not known
 
@@ -265,18 +267,9 @@ class Attempt(CallHooks):
             return await payloads.apack(self._store, data, "the result", self._stop_storing)
 
     def _check_cap(self) -> None:
-        """Fail or warn if the handler has returned although a spent budget refused one of its calls."""
-        if (cap := refusals_under(self.lease).cap) is None:
-            return
-        if self._job.fails_at_cap:
+        """Fail if the handler has returned although a spent budget refused one of its calls."""
+        if self._job.fails_at_cap and (cap := refusals_under(self.lease).cap) is not None:
             raise copy.copy(cap)  # the traceback of the original would keep the lease alive
-        if self._queue.settings.fail_at_cap is None:
-            report_once(
-                f"job {self._received.message['taskId']} of queue {self._queue.name!r} succeeds although budget "
-                f"{cap.budget!r} refused one of its calls, so its result may be incomplete. Pass fail_at_cap=True to "
-                "the queue to fail such jobs, or fail_at_cap=False if the handler intends that.",
-                ("cap", self._received.queue_id),
-            )
 
     async def _check_replay(self, value: Any) -> None:
         if self._durable is not None and (refusal := self._durable.refuse_tools()) is not None:

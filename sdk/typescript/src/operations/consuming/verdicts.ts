@@ -16,6 +16,9 @@ const OVERSIZED = [
   /longer than the model's context length|request too large for/i,
 ];
 
+/** Between a send and what its key or its queue has stored. */
+const DIFFERENCES: unknown[] = ['input_differs', 'options_differ'];
+
 const finalErrors = new WeakSet<object>();
 
 export interface Circumstances {
@@ -102,7 +105,7 @@ export function markFinal<T extends Error>(error: T): T {
 
 function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
   if (isMarkedFinal(error)) return true;
-  if (error instanceof errors.ConflictError && error.details.reason === 'input_differs') return true; // of a job's key
+  if (error instanceof errors.ConflictError && DIFFERENCES.includes(error.details.reason)) return true;
   return error instanceof errors.NonRetryableError || error instanceof errors.DeadlockError || listed?.(error) === true;
 }
 

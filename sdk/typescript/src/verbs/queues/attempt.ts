@@ -172,18 +172,10 @@ export class Attempt {
     };
   }
 
-  /** Fails or warns if the handler has returned although a spent budget refused one of its calls. */
+  /** Fails if the handler has returned although a spent budget refused one of its calls. */
   #checkCap(): void {
     const cap = this.#call.refusals?.cap;
-    const { name, failAtCap } = this.#queue;
-    if (cap === undefined || failAtCap === false) return;
-    if (failAtCap) throw cap;
-    this.#job.space.session.warnOnce(
-      `job ${this.#job.taskId} of queue '${name}' succeeds although budget '${cap.budget}' refused one of its calls, so ` +
-        'its result may be incomplete. Pass failAtCap: true to the queue to fail such jobs, or failAtCap: false if the ' +
-        'handler intends that.',
-      `cap ${this.#received.mailboxId}`,
-    );
+    if (cap !== undefined && this.#job.failsAtCap) throw cap;
   }
 
   async #record(value: unknown): Promise<void> {
