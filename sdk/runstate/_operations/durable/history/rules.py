@@ -195,9 +195,9 @@ class History:
         return tail
 
     def unhandled_failure(self, routine: int) -> Record | None:
-        """Return a routine's last model call if a retry can cure its failure, and no step or wait has followed it."""
+        """Return a routine's last model call if it has failed, and no step or wait has followed it."""
         last = next((each for each in reversed(self.tail(routine)) if each.kind == "model"), None)
-        return last if last is not None and _is_curable(last) else None
+        return last if last is not None and last.failed and not last.body.get("aborted") else None
 
     def uncured_failure(self, routine: int) -> Record | None:
         """Return a routine's last model call that a retry can cure, unless its client has sent the request again."""
