@@ -19,10 +19,11 @@ from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.content import shorten
 from runstate._operations.durable.history.rules import Record
 from runstate._operations.durable.history.ties import Traits
+from runstate._operations.durable.state import step_names
 from runstate._operations.durable.state.changed_arguments import ChangedArguments, refuse_change
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.state.step_keys import key_fields, step_key
-from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
+from runstate._operations.durable.tries import after_error, ends_attempt, error_to_record, is_final, run_function
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime.reporting import report
 from runstate.errors import DivergedError, NonRetryableError, StoppedError
@@ -162,6 +163,7 @@ async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Rec
     start = call.start
     if start is None:
         body |= key_fields(call.routine, body["key"])
+        body |= step_names.start_fields(call.execution, step.name)
         if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
             body["arguments"] = preview
         start = await call.append("step", body, name=step.name)
@@ -176,7 +178,7 @@ async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Rec
             break
         except BaseException as raised:
             error = await _own_error(call, inner, step, start, raised)
-            if (seconds := step.retry_delay(error, tries)) is None:
+            if is_final(call.execution, error) or (seconds := step.retry_delay(error, tries)) is None:
                 return await _fail(call, inner, step, start, error), error
         await inner.drain()
         await inner.discard_tails()
@@ -267,7 +269,8 @@ async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record
             await early_errors.decline_after(call, start, error, unread)
         early_errors.report_unread(call, start, unread)
     inner.routine.ending = "failed"
-    body = {"error": exceptions.describe(error, call.execution.secrets), **_describe_changes(call, step)}
+    description = exceptions.describe(error_to_record(call.execution, error), call.execution.secrets)
+    body = {"error": description, **_describe_changes(call, step)}
     if is_listed:  # the rebuilt error may lack the class that `non_retryable` lists
         body["listed"] = True
     # A Stop button ends the run, which a step can notice before its job has lost its lease.

@@ -16,6 +16,7 @@ from runstate._operations.durable.engine.calls import DurableCall, run_blocking
 from runstate._operations.durable.engine.early_errors import try_other_version
 from runstate._operations.durable.flows import Step, run_step
 from runstate._operations.durable.history.ties import Traits
+from runstate._operations.durable.state import step_names
 from runstate._operations.durable.state.changed_arguments import ChangedArguments
 from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._operations.durable.waits import run_wait
@@ -25,7 +26,7 @@ from runstate._runtime.plain_data import captured
 from runstate._runtime.reporting import report_once
 from runstate._runtime.threads import is_async
 from runstate._values.codec import result_codec
-from runstate.errors import ConfigError, NonRetryableError, ValidationError
+from runstate.errors import ConfigError, DivergedError, NonRetryableError, ValidationError
 from runstate.keys import check_name
 from runstate.units import Duration
 from runstate.verbs.context import context, use_context
@@ -153,6 +154,7 @@ class _Steps:
         self._streams = streams
         self._captured_traits = frozenset[str]().union(*map(traits_of, captured(function).values()))
         tools.declare(keys.name, getattr(function, "__name__", ""))
+        step_names.define(keys.name)
 
     def routine(self) -> Routine | FakeRoutine | None:
         """Return the routine that records a call. Refuse a call that belongs in another history."""
@@ -212,7 +214,8 @@ class _Steps:
 
     async def _refuse(self, routine: Routine | FakeRoutine, error: Exception) -> Any:
         """End the attempt, because a framework would pass the error of a tool only to the model."""
-        refusal = NonRetryableError(f"step {self._keys.name!r}: {error}")
+        kind = DivergedError if isinstance(error, ValidationError) else NonRetryableError  # other code may read it
+        refusal = kind(f"step {self._keys.name!r}: {error}")
         if isinstance(routine, FakeRoutine):
             raise refusal from error
         call = DurableCall(routine, blocking=self.blocking)
@@ -230,8 +233,7 @@ class _Steps:
         return self._codec.encode(value)
 
     def _retry_delay(self, error: Exception, tries: int) -> float | None:
-        is_final = tries >= self._attempts or isinstance(error, NonRetryableError) or frameworks.is_control_flow(error)
-        return None if is_final else self._backoff.delay(tries)
+        return None if tries >= self._attempts or frameworks.is_control_flow(error) else self._backoff.delay(tries)
 
 
 def job_version() -> int:

@@ -6,10 +6,11 @@ import { canonicalJson, hashArguments } from '../../keys.js';
 import { sleep } from '../../runtime/clock.js';
 import { describeError, redact } from '../../runtime/log.js';
 import { RetryLater } from '../consuming/delays.js';
+import { markFinal } from '../consuming/verdicts.js';
 import { shorten } from './history/content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
-import { describe, type Description, listedErrors, rebuild, toJson } from './history/exceptions.js';
+import { describe, type Description, rebuild, toJson } from './history/exceptions.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
 import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
 import { regions } from './state/regions.js';
@@ -17,6 +18,7 @@ import { type Execution, type NotedCall, Routine } from './state/routines.js';
 import type { CallMatch, HistoryRecord } from './history/rules.js';
 import type { Traits } from './history/ties.js';
 import { keyFields, stepKey } from './state/step-keys.js';
+import { startFields } from './state/step-names.js';
 import { belongsInStore, storeResult } from './engine/stored-values.js';
 import { afterError, endsAttempt, isCutShort, isFinal, runFunction } from './tries.js';
 import { play } from './engine/turns.js';
@@ -83,7 +85,7 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   }
   const error = rebuild(body.error as Description, step.errors);
   routine.errors.set(error, outcome);
-  if (body.listed && error instanceof Error) listedErrors.add(error);
+  if (body.listed && error instanceof Error) markFinal(error);
   throw error;
 }
 
@@ -97,7 +99,14 @@ export async function finishStep(
   const traits = step.traits?.size ? { traits: [...step.traits], traitsAfter: routine.execution.store.lastLoaded } : {};
   start ??= await routine.append(
     { kind: 'step', name: step.name },
-    { key, parts: call.digests, ...keyFields(routine, key), ...traits, arguments: preview(step, routine.execution) },
+    {
+      key,
+      parts: call.digests,
+      ...keyFields(routine, key),
+      ...startFields(routine.execution, step.name),
+      ...traits,
+      arguments: preview(step, routine.execution),
+    },
   );
   if (step.isObsolete)
     return routine.append({ kind: 'outcome', name: step.name, ends: start.number }, { value: 'null' });
@@ -172,7 +181,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     await inner.discardTails();
     throw routine.interrupt(error ?? new Error(`step '${step.name}' threw ${describeError(error)}`));
   }
-  const ms = step.retryDelayMs?.(error, tries);
+  const ms = isFinal(execution, error) ? undefined : step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
     // Record whether it is final, because the rebuilt error may lack the class that `nonRetryable` lists.
     const listed = isFinal(execution, error);

@@ -10,6 +10,7 @@ import { hasStep, runStep } from '../../operations/durable/flows.js';
 import { ChangedArguments } from '../../operations/durable/state/changed-arguments.js';
 import { interruptible } from '../../operations/durable/state/regions.js';
 import { routines } from '../../operations/durable/state/routines.js';
+import { defineStep } from '../../operations/durable/state/step-names.js';
 import type { JobMessage } from '../../operations/durable/history/store.js';
 import { runWait } from '../../operations/durable/waits.js';
 import { declareTool } from '../../operations/durable/warnings/tools.js';
@@ -84,11 +85,12 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   checkName(name, 'name');
   checkCallback(key, 'key');
   declareTool(name);
+  defineStep(name);
   const attempts = checkAttempts(options.attempts ?? 1);
   const delayAfter = parseBackoff(backoff);
   const errors = [TaskFailedError, ...checkErrors(options.errors ?? [])];
-  const retryDelayMs = (error: unknown, tries: number): number | undefined =>
-    tries >= attempts || error instanceof NonRetryableError ? undefined : delayAfter(tries);
+  const retryDelayMs = (_error: unknown, tries: number): number | undefined =>
+    tries >= attempts ? undefined : delayAfter(tries);
 
   // The wrappers around it share `call`, so that a `budget` charges no replay.
   const entry = async (call: CallTracker, receiver: unknown, args: unknown[]): Promise<unknown> => {
