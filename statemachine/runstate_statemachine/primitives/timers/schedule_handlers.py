@@ -10,9 +10,10 @@ from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.operations import requirements
 from runstate_statemachine.primitives.queues.operations.requirements import Requirements
 from runstate_statemachine.primitives.queues.records import task_id_of
+from runstate_statemachine.primitives.queues.state import KeyedBy
 from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.options import TaskOptions
-from runstate_statemachine.primitives.tasks.submission import NewRunTask, check_options
+from runstate_statemachine.primitives.tasks.submission import NewRunTask, check_options, with_job_options
 from runstate_statemachine.primitives.timers import recurrence, scheduled_tasks
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.timers.recurrence import (
@@ -27,6 +28,7 @@ from runstate_statemachine.primitives.timers.scheduled_tasks import ScheduledTas
 from runstate_statemachine.primitives.timers.state import SCHEDULES_IN_QUEUE, SCHEDULES_IN_SPACE, TIMERS, Timer
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
+    CONFLICT,
     DEADLINE_EXCEEDED,
     NOT_FOUND,
     SCOPE_CANCELLED,
@@ -72,6 +74,7 @@ class DeclareSchedule(TaskOptions, frozen=True):
     imported: bool = False
     first_ms: WallMs = 0
     offset_ms: OffsetMs | UnsetType = UNSET
+    keyed_by: KeyedBy | None = None
 
 
 class ListSchedules(Request, frozen=True):
@@ -145,15 +148,16 @@ def _requested(view: View, request: DeclareSchedule, timer: Timer | None) -> tup
     queue = queues.find(view, request.mailbox_id)
     prefix = scheduled_tasks.key_prefix(queue, request.name)
     new = NewRunTask(prefix, request.input, requirements=request.requirements, **options.given(request))
+    new = with_job_options(queue, replace(new, keyed_by=request.keyed_by))
     if request.last_task_key is not None and not request.last_task_key.startswith(prefix):
         raise ApiError(VALIDATION_FAILED, "lastTaskKey: must be the key of a task of this schedule")
     check_options(queue, new)
     if new.requirements is not None:
         requirements.resolve(view, new.requirements)
-    template = msgspec.json.encode(replace(new, ttl_ms=None))
+    template = msgspec.json.encode(replace(new, ttl_ms=None, keyed_by=None))
     if timer is None or timer.task is UNSET:
-        return asked, ScheduledTask(queue.id, template, request.ttl_ms, request.last_task_key or "")
-    return asked, replace(timer.task, template=template, ttl_ms=request.ttl_ms)
+        return asked, ScheduledTask(queue.id, template, new.ttl_ms, request.last_task_key or "")
+    return asked, replace(timer.task, template=template, ttl_ms=new.ttl_ms)
 
 
 def _look_up(view: View, request: DeclareSchedule) -> ScheduleView | None:
@@ -170,11 +174,11 @@ def _look_up(view: View, request: DeclareSchedule) -> ScheduleView | None:
     drains=False,
     audit=Audit.NONE,
     statuses=(200, 201),
-    errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
+    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("timer.created", "timer.changed", *timers.SCHEDULE_EVENTS),
     server_fields=("first_ms", "offset_ms"),
     since=3,
-    later_fields={"imported": 9, "offset_ms": 9},
+    later_fields={"imported": 9, "offset_ms": 9, "keyed_by": 9},
 )
 def declare(context: Context, request: DeclareSchedule) -> ScheduleView:
     """Create or update the schedule with this name in a run and a queue.
@@ -185,7 +189,8 @@ def declare(context: Context, request: DeclareSchedule) -> ScheduleView:
     the next time.
 
     `at` overrides the first time of a new recurrence. `lastTaskKey` gives a new schedule its previous task. A step of a
-    new `cron` must not exceed its field, unless `imported` marks a schedule of an export.
+    new `cron` must not exceed its field, unless `imported` marks a schedule of an export. With a `keyedBy` of CALLER,
+    the queue's `jobOptions` apply to its tasks.
     """
     timer = _find(context, request)
     asked, task = _requested(context, request, timer)
