@@ -14,7 +14,7 @@ from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups
-from runstate_statemachine.primitives.once.state import ONCE, cleared, effective_record, has_expired
+from runstate_statemachine.primitives.once.state import ONCE, OWNED, cleared, effective_record, has_expired
 from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.operations.requirements import requirements_view
@@ -113,7 +113,8 @@ class Promised:
             once = cleared(once) if has_expired(self.view, once) else once
             outcome = {"DONE": once.result, "FAILED": once.last_error}.get(once.state)
             if outcome is not None or once.fingerprint:
-                yield (run, once.key), (once.state.replace("HELD", "OPEN"), outcome, once.fingerprint)
+                owner = once.owner_key, once.owner_id
+                yield (run, once.key), (once.state.replace("HELD", "OPEN"), outcome, once.fingerprint, owner)
 
     def timers(self):
         found = [(run, timer) for run, timer in self.in_active_runs(timers.TIMERS) if timer.task is UNSET]
@@ -209,10 +210,11 @@ class Promised:
         error = message.error if message.state == "DEAD" else None
         details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error, message.use_run
         owns_group = message.task and any(group.owner_id == message.task_id for group in self.gates.values())
+        owns_once = message.task and self.view.rows(ONCE).count(OWNED, (message.space, message.task_id, message.key))
         may_send_again = message.task and message.state != "SUCCEEDED" and not message.history_id
         has_sent = may_send_again and any(one.parent_id == message.id for one in space_records(self.view, MESSAGES))
         retry = (
-            message.origin_id or (message.task_id if owns_group or has_sent else None),
+            message.origin_id or (message.task_id if owns_group or owns_once or has_sent else None),
             message.retried_at_ms is UNSET,
         )
         trace = message.traceparent, message.tracestate

@@ -64,7 +64,7 @@ async def test_move_keeps_the_owner_of_a_once_result_and_of_each_named_group(api
         return [each["created"] for each in joined]
 
     where = await locate(api)
-    taken = await start_step(api, where)
+    taken = await post(api, "/tasks", where, taskKey="trip", input={"to": "Lisbon"})
     key = {"scopeId": where["scopeId"], "key": "seat"}
     held = await post(
         api, "/once/acquire", key, holder="a", holderSession="s", ownerKey="trip", ownerId=taken["taskId"]
