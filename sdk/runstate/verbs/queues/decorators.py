@@ -137,6 +137,7 @@ class QueueVerbs(Verbs):
                 it is 30 seconds, or two minutes while the cluster is slow.
             concurrency: The number of jobs that each worker process runs at once. Defaults to 1.
             key: Computes a job's deduplication key from its input. By default, the whole input is the key.
+                Producers must declare it.
             label: Computes the text that names a job in logs, events, the CLI and the console. By default, that is a
                 preview of the input, so pass this if inputs contain secrets.
             backoff: The delay between attempts, as a `Backoff` or as the first delay, which then doubles. Defaults to
@@ -149,10 +150,9 @@ class QueueVerbs(Verbs):
             partition: Computes a job's partition from its input, such as a customer's name or number. Within a
                 priority, partitions take turns, and each is FIFO. Producers must declare it.
             per_partition: The number of jobs of one partition that run at once, on all workers together. With 1, their
-                order holds through retries and `RetryLater`. Producers must declare it. By default, there is no limit.
+                order holds through retries and `RetryLater`. By default, there is no limit.
             fail_at_cap: Whether an attempt fails if its handler returns after it has caught the refusal of a spent
-                budget. By default, it succeeds and the worker warns once. The recorded calls of a durable job end the
-                attempt regardless.
+                budget. By default, it does. The recorded calls of a durable job end the attempt regardless.
             durable: Whether each job keeps a history of its model responses, steps and messages, from which it resumes
                 after any restart. The cluster then stores that content. Only workers need to declare it.
             replay_timeout: How long a durable job may wait for its handler to repeat the next call of its history,
@@ -166,7 +166,7 @@ class QueueVerbs(Verbs):
                 no longer than the job itself is kept. Steps then also record a preview of their arguments. By default,
                 success deletes the content.
             repeatable_tools: The names of the tools that need not be steps, because they may run again at each replay.
-                The worker warns about any other. In a name, `*` matches any text.
+                Any other fails a job that would wait after it. In a name, `*` matches any text.
             outage_grace: How long a running job continues after its lease should have been renewed, while the cluster
                 does not respond. If only this worker is cut off, another one can run the job meanwhile. At most 10
                 minutes. Defaults to the client's `outage_grace`, but to 0 with `per_partition`. A job with `slots` has
@@ -179,8 +179,8 @@ class QueueVerbs(Verbs):
                 replay repeats it.
 
         Raises:
-            ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
-                one argument.
+            ConfigError: An argument is invalid, `handler` is a generator function or cannot be called with one
+                argument, or the queue already has another handler.
             ConflictError: On first use, the queue exists with different settings.
 
         Example:
@@ -213,7 +213,7 @@ class QueueVerbs(Verbs):
                 stream,
                 thread_pools,
             ),
-            fail_at_cap,
+            fail_at_cap is not False,
             grace_seconds,
             partial(define_hook, self.agent),
         )
@@ -241,7 +241,6 @@ class QueueVerbs(Verbs):
         handler: Callable[[Any], Any] | None = None,
         *,
         concurrency: int | None = None,
-        fail_at_cap: bool | None = None,
         pause_after: Duration | None = "10s",
         **options: Any,
     ) -> Any:
@@ -254,7 +253,6 @@ class QueueVerbs(Verbs):
             name: The queue's name.
             handler: As for `queue`.
             concurrency: As for `queue`. Defaults to 10.
-            fail_at_cap: As for `queue`. Defaults to True.
             pause_after: As for `queue`. With None, a job keeps its worker while it waits for other jobs.
             **options: The other options of `queue`, except `durable`. Without `attempts`, a worker declares 10, unless
                 the cluster already has a number for the queue. `outage_grace` defaults to the client's, and then to 5
@@ -272,7 +270,6 @@ class QueueVerbs(Verbs):
         settings = self.queue(
             name,
             concurrency=AGENT_CONCURRENCY if concurrency is None else concurrency,
-            fail_at_cap=True if fail_at_cap is None else fail_at_cap,
             pause_after=pause_after,
             durable=True,
             **options,

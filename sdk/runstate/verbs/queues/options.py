@@ -1,9 +1,12 @@
-"""The options of a queue that its producers apply. They travel with each job, so the cluster's queue lacks them."""
+"""The options of a queue that travel with each job.
+
+A worker also stores them with the queue. The cluster then completes or refuses the jobs of a producer without the
+handler.
+"""
 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -24,37 +27,8 @@ Job = Mapping[str, Any]  # as the cluster admits it
 
 
 @dataclass(frozen=True)
-class Option:
-    """One option.
-
-    Attributes:
-        is_missing: Returns whether the producer of a job omitted it.
-        effect: What that means for the job.
-    """
-
-    is_missing: Callable[[Job], bool]
-    effect: str
-
-
-def _has_default_key(job: Job) -> bool:
-    found = re.fullmatch(r"((.*):[0-9a-f]{32})(-[0-9a-f]+)?", job["taskKey"])  # `job_keys` adds the suffix
-    return found is not None and work_key(found[2], [job["payload"]]) == found[1]
-
-
-OPTIONS = {
-    "key": Option(_has_default_key, "that function does not decide whether it is a duplicate"),
-    "label": Option(lambda job: "label" in job.get("omitted", ()), "events and the console show its input"),
-    "ttl": Option(lambda job: "ttl" in job.get("omitted", ()), "its key and its result do not expire"),
-    "partition": Option(lambda job: "partition" not in job, "it belongs to no partition"),
-    "per_partition": Option(
-        lambda job: "partition" in job and "perPartition" not in job, "its partition's limit does not hold it back"
-    ),
-}
-
-
-@dataclass(frozen=True)
 class JobOptions:
-    """The values of `OPTIONS` in one definition of a queue. `ttl` is in milliseconds."""
+    """The options in one definition of a queue. `ttl` is in milliseconds."""
 
     key: Callable[[Any], str] | None
     label: Callable[[Any], str] | None
@@ -70,9 +44,20 @@ class JobOptions:
                 raise ConfigError("per_partition: needs partition=, a function that returns the partition of an input")
             check_count(self.per_partition, "per_partition", 1, PER_PARTITION_MAX)
 
-    def declared(self) -> dict[str, Option]:
-        """Return the options that have a value."""
-        return {name: option for name, option in OPTIONS.items() if getattr(self, name) is not None}
+    def keyed_by(self, *, is_agent: bool) -> str:
+        """Return where the key of a job comes from, unless its `send` names it."""
+        if self.key is not None:
+            return "CALLER"
+        return "SEND" if is_agent and self.ttl is None else "INPUT"
+
+    def to_wire(self, *, is_agent: bool) -> dict[str, Any]:
+        """Return the body of the request that stores them."""
+        return drop_none(
+            keyedBy=self.keyed_by(is_agent=is_agent),
+            partitioned=self.partition is not None,
+            ttlMs=self.ttl,
+            perPartition=self.per_partition,
+        )
 
     def key_of(self, queue_name: str, input: Any, data: Any) -> str:
         """Return the key of an input, whose JSON form is `data`. Raises ConfigError."""
@@ -109,5 +94,5 @@ class JobOptions:
 
     def name_in_log(self, job: Job) -> str:
         """Return a job's label, or its key if the label may be a preview of an input that `label` should hide."""
-        may_be_preview = OPTIONS["label"].is_missing(job) or payloads.is_reference(job["payload"])
+        may_be_preview = "label" in job.get("omitted", ()) or payloads.is_reference(job["payload"])
         return str(job["taskKey"] if self.label is not None and may_be_preview else job.get("label", job["taskKey"]))

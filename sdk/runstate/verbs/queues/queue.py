@@ -17,20 +17,18 @@ from __future__ import annotations
 import functools
 import secrets
 import sys
-import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.consuming.verdicts import mark_final
 from runstate._operations.durable.engine import stored_values
+from runstate._operations.durable.state.refusing import failing_job
 from runstate._operations.durable.state.routines import ROUTINE, ExecutionSettings, JobWait
 from runstate._operations.job_context import JOB, job_in, raise_if_attempt_ended
 from runstate._operations.lookup import OMITTED, Key, Omitted
 from runstate._runtime import tracing, worker_loop
-from runstate._runtime.definitions import define
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report_once
 from runstate._runtime.sync_bridge import in_a_loop, run_coroutine
@@ -38,7 +36,7 @@ from runstate._runtime.threads import bind_to_caller, is_async
 from runstate._transport.encoding import drop_none
 from runstate._values import payloads
 from runstate._values.codec import input_codec, result_codec
-from runstate.errors import ConfigError, ConflictError, StoppedError, TaskFailedError
+from runstate.errors import ConfigError, RunstateError, StoppedError, TaskFailedError
 from runstate.keys import check_name, hash_args
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
@@ -62,9 +60,10 @@ from runstate.verbs.queues.failures import HOOKS_RUN
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
 from runstate.verbs.queues.gather_step import GatherStep
+from runstate.verbs.queues.handler_origins import HandlerOrigin
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
-from runstate.verbs.queues.tally import Need, OnFailure, Progress, Tally
+from runstate.verbs.queues.tally import Need, Progress, Tally
 from runstate.verbs.queues.waiting_jobs import WaitingJob, list_waiting
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Run, Verbs
@@ -107,17 +106,21 @@ class Settings:
     retries: RetryPolicy
     options: JobOptions
     durable: ExecutionSettings | None
-    fail_at_cap: bool | None
+    fail_at_cap: bool
     outage_grace: float | None
     define_hook: Callable[[HookOf, Mapping[str, Any]], Queue[Any, Any]]
     is_agent: bool = False
 
     @property
+    def keyed_by(self) -> str | None:
+        """Where the key of a job that the caller sends now comes from, or None if an earlier rule applies to it."""
+        if (job := JOB.get()) is not None and job.origin.keys_sends_by_input:
+            return None
+        return self.options.keyed_by(is_agent=self.is_agent)
+
+    @property
     def shares_equal_inputs(self) -> bool:
-        """Whether the input decides the key of a job that the caller sends now."""
-        if not self.is_agent or self.options.key is not None or self.options.ttl is not None:
-            return True
-        return (job := JOB.get()) is not None and job.origin.keys_sends_by_input
+        return self.keyed_by != "SEND"
 
 
 @dataclass(frozen=True)
@@ -126,7 +129,7 @@ class HookOf:
 
     queue: Queue[Any, Any]
     function: Callable[..., Any]
-    undo: bool
+    undo: bool | None
 
 
 class Queue(Generic[I, R]):
@@ -150,6 +153,7 @@ class Queue(Generic[I, R]):
         self.handler = handler
         self.hook: Queue[Any, Any] | None = None
         self.hook_of: HookOf | None = None
+        self.origin: HandlerOrigin | None = None  # until a worker that serves it has stopped
         self.codecs = JobCodecs() if handler is None else JobCodecs(input_codec(handler), result_codec(handler))
         if handler is not None:
             functools.update_wrapper(self, handler, updated=())
@@ -193,7 +197,8 @@ class Queue(Generic[I, R]):
         Raises:
             ConfigError: An argument is invalid, or the input has no JSON form.
             ConflictError: The job with this `key` has another input. Or `key` is omitted in an active run that has a
-                key, where the agent's job for an equal input has succeeded or was cancelled.
+                key, where the agent's job for an equal input has succeeded or was cancelled. Or this definition has no
+                handler, and lacks the verb, the `key` or the `partition` of the queue's workers.
             ResultTooLargeError: The input exceeds 64 KiB, and there is no payload store.
             TimeoutError: The queue stayed full.
             StoppedError: The run has ended.
@@ -217,12 +222,12 @@ class Queue(Generic[I, R]):
         return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
 
     @overload
-    def on_failure(self, hook: H, *, undo: bool = False, **options: Any) -> H: ...
+    def on_failure(self, hook: H, *, undo: bool | None = None, **options: Any) -> H: ...
 
     @overload
-    def on_failure(self, hook: None = None, *, undo: bool = False, **options: Any) -> Callable[[H], H]: ...
+    def on_failure(self, hook: None = None, *, undo: bool | None = None, **options: Any) -> Callable[[H], H]: ...
 
-    def on_failure(self, hook: Any = None, *, undo: bool = False, **options: Any) -> Any:
+    def on_failure(self, hook: Any = None, *, undo: bool | None = None, **options: Any) -> Any:
         """Decorate the function that gets a `Failure` for each job that fails for good, is cancelled or expires.
 
         The hook is an agent on the queue `<name>.on_failure`, which `serve` runs together with this one. It works in
@@ -231,14 +236,15 @@ class Queue(Generic[I, R]):
 
         Args:
             hook: A synchronous or async function that takes the `Failure`. It is returned unchanged.
-            undo: Whether the hook undoes the job's steps. It then gets them. A retry of the job is refused until the
-                hook has succeeded, and then starts from the first step, with new keys.
+            undo: Whether the hook undoes the job's steps. A durable queue requires it. With `True`, the hook gets those
+                steps. A retry of the job is refused until the hook has succeeded, and then starts from the first step,
+                with new keys and without the job's `once` results and named gathers.
             **options: Those of `agent`, except `key`, `label`, `ttl`, `partition`, `per_partition`, `keep_history` and
                 `stream`.
 
         Raises:
-            ConfigError: An argument is invalid, this queue has no handler or already has another hook, or it has no
-                steps to undo because it is not durable.
+            ConfigError: An argument is invalid or `undo` is missing, this queue has no handler or already has another
+                hook, or it has no steps to undo because it is not durable.
             ConflictError: On first use, the queue has another value of `undo`, or `setup` has declared it without a
                 hook.
 
@@ -373,17 +379,19 @@ class Queue(Generic[I, R]):
         errors = [await ajob_error(self.run.space, self.codecs, task) for task in tasks]
         return [error for error in errors if isinstance(error, TaskFailedError)]
 
-    def retry_failed(self, *, tag: str | None = None, skip_sub_agents: bool = False) -> int:
-        """Retry the jobs that `failed` lists, and return how many were retried. Jobs of ended runs are skipped.
+    def retry_failed(self, *, tag: str | None = None, skip_sub_agents: bool | None = None) -> int:
+        """Retry the jobs that `failed` lists, and return how many were retried.
+
+        It skips the jobs of ended runs, and leaves out those whose failure a lead has received. That lead may have
+        replaced them, and its own retry reopens those that it needs. It logs both numbers at the level INFO.
 
         Args:
             tag: As for `failed`.
-            skip_sub_agents: Whether to leave out the jobs that another job has sent. That lead may have dealt with
-                their failure, and its own retry reopens those that it needs.
+            skip_sub_agents: `False` retries those jobs too. `True` leaves out every job that another job has sent.
         """
         return run_sync(failed_jobs.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
 
-    async def aretry_failed(self, *, tag: str | None = None, skip_sub_agents: bool = False) -> int:
+    async def aretry_failed(self, *, tag: str | None = None, skip_sub_agents: bool | None = None) -> int:
         """Async version of `retry_failed`."""
         return await run_async(failed_jobs.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
 
@@ -417,7 +425,8 @@ class Queue(Generic[I, R]):
 
         Args:
             inputs: The inputs of the jobs.
-            need: The number of accepted results to return. By default or with `"all"`, wait until all jobs have ended.
+            need: The number of accepted results to return. By default, the call waits until all jobs have ended, and
+                raises if one has failed. With `"all"`, it omits those instead.
             accept: Called as `accept(result, input)` to decide whether a result counts. May be async. By default, every
                 result counts.
             timeout: The maximum wait, in seconds or as a string such as `"5m"`. By default, there is no limit.
@@ -425,24 +434,23 @@ class Queue(Generic[I, R]):
                 progress bar if stderr is a terminal.
             return_exceptions: Return one item for each input, with a `TaskFailedError` in place of each failed job or
                 rejected result. Requires `need="all"`.
-            name: Lets a later call in the same run continue this one, for example after a crash, without repeating a
-                job. The jobs then outlast a timeout or a cancelled caller, and only a numeric `need` cancels the rest.
-                With such a `need`, `accept` sees one result at a time. In a job that was retried, the call also reopens
-                the jobs that had failed or that it had cancelled.
+            name: Lets a later call continue this one, for example after a crash, without repeating a job. In a handler,
+                the name belongs to its job, and otherwise to the run. The jobs then outlast a timeout or a cancelled
+                caller, and only a numeric `need` cancels the rest. With such a `need`, `accept` sees one result at a
+                time. In a job that was retried, the call also reopens the jobs that had failed or that it had
+                cancelled.
             priority: The priority of the jobs, as for `send`.
 
         Returns:
-            The accepted results in input order. Without `return_exceptions`, failed jobs and rejected results are
-                omitted, so the list can be shorter than `inputs`. A durable queue omits them only with `need` or
-                `accept`.
+            The accepted results in input order. With `need` or `accept`, the list can be shorter than `inputs`.
 
         Raises:
-            TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`, or this queue is durable
-                and a job has failed. In a job with `fail_at_cap=True`, also instead of omitting a job that a budget has
-                refused.
+            TaskFailedError: A job has failed and `need` is omitted, or too many failed or were rejected to reach it.
+                In a job, also instead of omitting one that a budget has refused, unless it has `fail_at_cap=False`.
             TimeoutError: There were not enough results within `timeout`.
             StoppedError: The run ended first.
-            ConfigError: `need` is neither `"all"` nor an integer from 1 to the number of inputs.
+            ConfigError: `inputs` is a string, a mapping or a data frame, an input has no JSON form, or `need` is
+                neither `"all"` nor an integer from 1 to the number of inputs.
             ConflictError: The run has used `name` with other inputs, another `need` or another queue.
         """
         worker_loop.warn_if_blocking("`gather`", "`await queue.agather(inputs)`")
@@ -486,15 +494,12 @@ class Queue(Generic[I, R]):
             return []
         order = drop_none(priority=_parse_order(priority, None)[0] or None)
         seconds = parse_timeout(timeout)
-        tasks = [(self._durable_task(input) or await self._atask(input)) | order for input in given]
+        tasks = [await self._member(index, input) | order for index, input in enumerate(given)]
         if not self.settings.shares_equal_inputs:
             tasks = job_keys.number_equal_tasks(tasks)
         has_callbacks = accept is not None or bool(progress)
-        on_failure: OnFailure = "omit"
-        if need is OMITTED and accept is None:
-            on_failure = "raise" if self.settings.durable is not None else "omit by default"
+        tally = Tally(len(given), need, progress, aligned=return_exceptions)
         need = "all" if need is OMITTED else need
-        tally = Tally(len(given), need, progress, aligned=return_exceptions, on_failure=on_failure)
         run = self._sender()
         name = None if name is None else check_name(name, "name")
 
@@ -534,25 +539,46 @@ class Queue(Generic[I, R]):
         return self.run.space.session.config.payload_store
 
     def _listed(self, inputs: Iterable[I]) -> list[I]:
-        if isinstance(inputs, (str, bytes)):
-            report_once(
-                f"queue {self.name!r}: gather got one string, and sends a job for each of its characters. Pass a "
-                "list: `[text]` for one job, or `text.splitlines()` for one per line."
-            )
-        return list(inputs)
+        kind = type(inputs)
+        if isinstance(inputs, (str, bytes, bytearray)):
+            parts = "characters. Pass `[text]` for one job, or `text.splitlines()` for one per line"
+        elif isinstance(inputs, Mapping):
+            parts = "keys. Pass `[mapping]` for one job, or its `keys()`, `values()` or `items()`"
+        elif hasattr(kind, "columns") and hasattr(kind, "shape"):
+            parts = 'columns. Pass its rows, such as `frame.to_dict("records")`'
+        else:
+            return list(inputs)
+        raise failing_job(f"gather: got one {kind.__name__}, and would send a job for each of its {parts}.")
+
+    async def _member(self, index: int, input: I) -> dict[str, Any]:
+        """Like `task`, for one input of a `gather`. An error names that input."""
+        try:
+            return self._durable_task(input) or await self._atask(input)
+        except RunstateError as error:
+            error.message = f"gather: the input at index {index}: {error.message}"
+            error.args = (error.message,)
+            raise
+        except Exception as error:  # of the program's `key`, `label` or `partition`
+            error.add_note(f"gather: raised for the input at index {index}")
+            raise
 
     def _encode(self, input: I, key: Key | None) -> tuple[dict[str, str], Any]:
         """Return the request fields that identify a job, and its input as JSON. Raises ConfigError."""
         if self.hook_of is not None:
             raise ConfigError(f"queue {self.name!r} gets its jobs from the cluster; to test it, use `testing.failure`")
         self.codecs.check()
-        served = self.run.space.session.served.get((self.run, self.name), self)
-        if self.handler is not None and served.handler is not self.handler:
-            _warn_if_different(self.name, self.handler, served.handler)
         data = self.codecs.input.encode(input)
         if key is not None:
-            return {"taskKey": job_keys.named_key(self.name, key), "inputHash": hash_args([data])}, data
-        return {"taskKey": self.settings.options.key_of(self.name, input, data)}, data
+            identity = {"taskKey": job_keys.named_key(self.name, key), "inputHash": hash_args([data])}
+        else:
+            identity = {"taskKey": self.settings.options.key_of(self.name, input, data)}
+        return identity | self._keyed_by(is_named=key is not None), data
+
+    def _keyed_by(self, *, is_named: bool) -> dict[str, str]:
+        """Return the request field that applies the workers' options. A definition with a handler has its own."""
+        if self.handler is not None or (keyed_by := self.settings.keyed_by) is None:
+            return {}
+        return {"keyedBy": "CALLER" if is_named else keyed_by}
 
     def task(self, input: I, key: Key | None = None) -> dict[str, Any]:
         """Return a job's key and input as request fields. A large input is written to the payload store."""
@@ -657,7 +683,8 @@ class Queue(Generic[I, R]):
             body |= delay_fields(delay_seconds)
         if (ttl_ms := self.settings.options.ttl) is not None:
             body["ttlMs"] = ttl_ms
-        if ttl_ms is not None or address.run.key is not None:  # a resent request may find that its job has ended
+        # A resent request may find that its job has ended, and the queue may have a TTL that this definition lacks.
+        if ttl_ms is not None or "keyedBy" in task or address.run.key is not None:
             body["submissionId"] = step_id or secrets.token_hex(16)
         try:
             with tracing.send_span(self.name) as span:
@@ -668,10 +695,6 @@ class Queue(Generic[I, R]):
             if address.run.key is not None:
                 run.raise_if_stopped()
             raise
-        except ConflictError as error:
-            if error.details.get("reason") == "input_differs":
-                mark_final(error)
-            raise
         return {**submitted, "taskKey": key}
 
     async def _schedule(self, run: Run, fields: dict[str, Any], task: dict[str, Any] | None) -> None:
@@ -680,7 +703,7 @@ class Queue(Generic[I, R]):
             del fields["taskKey"]  # each firing gets its own
         elif self.settings.options.partition is not None:
             fields |= self.settings.options.partition_fields(fields["name"])
-        fields |= drop_none(ttlMs=self.settings.options.ttl)
+        fields |= drop_none(ttlMs=self.settings.options.ttl) | self._keyed_by(is_named=True)
         await schedules.declare(run.space, functools.partial(self.address, run), fields)
 
     def __reduce__(self) -> str | tuple[Any, ...]:
@@ -739,7 +762,12 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue
     created = kind(queue.run, queue.name, queue.settings, handler)
     created.hook_of = queue.hook_of
-    queue.run.space.session.served[queue.run, queue.name] = created
+    served = queue.run.space.session.served
+    if queue.hook_of is None:  # `define_hook` refuses a second hook
+        created.origin = HandlerOrigin.of(handler)
+        if (earlier := served.get((queue.run, queue.name))) is not None and earlier.origin is not None:
+            earlier.origin.check_replacement(queue.name, created.origin)
+    served[queue.run, queue.name] = created
     for notify in list(ON_DEFINITION):
         notify(created)
     return created
@@ -748,15 +776,3 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
 def _parse_order(priority: int, delay: Duration | None) -> tuple[int, float]:
     seconds = 0.0 if delay is None else parse_delay(delay, "delay")
     return check_count(priority, "priority", -PRIORITY_MAX, PRIORITY_MAX), seconds
-
-
-def _warn_if_different(name: str, earlier: Callable[[Any], Any], handler: Callable[[Any], Any]) -> None:
-    """Warn that a job is sent through a replaced handler, unless that was only defined again, as in a notebook."""
-    old = define(earlier)
-    new = define(handler)
-    if (old.name, old.directory) != (new.name, new.directory) or (old.code == new.code and old.state != new.state):
-        warnings.warn(
-            f"queue {name!r}: a job for {old.name} may get the result of {new.name}, a different handler of the same "
-            "queue. Give each its own queue name.",
-            stacklevel=5,
-        )

@@ -23,6 +23,7 @@ class ServedQueue:
 
     def __exit__(self, *_: object) -> None:
         ON_DEFINITION.discard(self._redefine)
+        self.queue.origin = None  # another handler may follow, as in the next test of a suite
 
     def _redefine(self, new: Queue[Any, Any]) -> None:
         """Adopt a new definition, or warn if it is an edit that the worker cannot adopt."""

@@ -8,13 +8,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
-from runstate._runtime.reporting import report
+from runstate._operations.lookup import OMITTED, Omitted
 from runstate.errors import ConfigError, TaskFailedError
 
 Need = int | Literal["all"]
 Progress = Callable[[int, int], object] | bool | None
-# What a call that waits for all jobs does about a failed one. Only that of a durable queue raises by default.
-OnFailure = Literal["raise", "omit by default", "omit"]
 
 _BAR_WIDTH = 30  # characters
 
@@ -27,8 +25,10 @@ class Tally:
         aligned: The caller's `return_exceptions`.
     """
 
-    def __init__(self, total: int, need: Need, progress: Progress, *, aligned: bool, on_failure: OnFailure) -> None:
+    def __init__(self, total: int, need: Need | Omitted, progress: Progress, *, aligned: bool) -> None:
         """Validate the arguments of `gather`. Raises ConfigError."""
+        self._may_omit = need is not OMITTED
+        need = "all" if need is OMITTED else need
         whole = isinstance(need, int) and not isinstance(need, bool)
         if need != "all" and not (whole and 1 <= need <= total):
             raise ConfigError(f"need: must be 'all' or an integer from 1 to {total}, not {need!r:.80}")
@@ -36,7 +36,6 @@ class Tally:
             raise ConfigError("gather: return_exceptions=True waits for every job, so omit need=")
         self.need = None if need == "all" else need
         self.aligned = aligned
-        self._on_failure = on_failure
         self._total = total
         self._progress = _draw_progress_bar if progress is True else progress or None
         self._unreported: deque[int] = deque()  # the values of `done` that `progress` has yet to get
@@ -108,24 +107,16 @@ class Tally:
             # A durable job would record the shortened list, and replay it after a top-up.
             why = max(refused, key=lambda error: bool(error.details.get("exhausted")))
             text = (
-                f"gather: a budget refused {len(refused)} of {self._total} inputs, and the calling job has "
-                f"fail_at_cap=True. After a top-up, retry that job. The first error: {why}"
+                f"gather: a budget refused {len(refused)} of {self._total} inputs, which fails the calling job. "
+                f"After a top-up, retry that job. The first error: {why}"
             )
             raise TaskFailedError(text, reason=why.reason, details=why.details) from why
-        if first is not None and self._on_failure == "raise":
+        if first is not None and not self._may_omit:
             text = (
                 f"gather: {len(errors)} of {self._total} inputs failed. To go on without them, pass need= or "
                 f"return_exceptions=True. The first error: {first}"
             )
             raise TaskFailedError(text, reason=first.reason, details=first.details) from first
-        if errors and self.need is None:
-            remedy = "Pass return_exceptions=True to get one item for each input"
-            if self._on_failure == "omit by default":
-                remedy += ", or make the queue durable to raise instead"
-            report(
-                f"gather: {len(errors)} of {self._total} inputs failed and have no item in the result. {remedy}. "
-                f"The first error: {errors[0]}"
-            )
         return [self._results[index] for index in self.positions]
 
     @property

@@ -101,7 +101,8 @@ class _QueueConsumer(Consumer):
         served[self] = None
         self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
         self._entered, self._check_replay = entered, check_replay
-        self._warned: set[str] = set()
+        self._has_warned_of_label = False
+        self._stored_options: dict[str, Any] | None = None
         self._has_checked_limits = False
 
     async def locate(self) -> Source:
@@ -111,6 +112,7 @@ class _QueueConsumer(Consumer):
         address = self._address = await self._queue.address(self._run)
         self._queue_ids[self] = address.mailbox_id
         space = self._run.space.pin()
+        await self._store_options(space, address.mailbox_id)
         seconds = self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
         source = replace(source, outage_grace=self._outage_grace(space), on_expiry="CHARGE")
@@ -122,6 +124,13 @@ class _QueueConsumer(Consumer):
             await declare_agent_attempts(space, self._queue.name)
         return replace(source, build=space.session.config.build, history_format=FORMAT)
 
+    async def _store_options(self, space: Space, queue_id: str) -> None:
+        settings = self._definition.queue.settings
+        options = settings.options.to_wire(is_agent=settings.is_agent)
+        if options != self._stored_options and self._queue.hook_of is None:
+            await space.request("PUT", f"/mailboxes/{queue_id}/job-options", options)
+            self._stored_options = options
+
     def _outage_grace(self, space: Space) -> float | None:
         """An agent starts no step or model call without the cluster, so it does little harm beside a successor."""
         settings = self._definition.queue.settings
@@ -132,7 +141,7 @@ class _QueueConsumer(Consumer):
 
     async def process(self, received: LeasedMessage, job: JobContext) -> None:
         queue, run, address = self._definition.queue, self._run, self._address
-        self._warn_of_missing_options(queue, received.message)
+        self._warn_of_missing_label(queue, received.message)
         use: AbstractContextManager[None] = nullcontext()
         if "run" in received.message:
             info = run_info(received.message["run"])
@@ -148,14 +157,13 @@ class _QueueConsumer(Consumer):
         with use:
             await attempt.run(AnyOf([self._ending, self._run.signal]), self._threads)
 
-    def _warn_of_missing_options(self, queue: Queue[Any, Any], job: Mapping[str, Any]) -> None:
-        for name, option in queue.settings.options.declared().items():
-            if name not in self._warned and option.is_missing(job):
-                self._warned.add(name)
-                report(
-                    f"job {job['taskId']} of queue {queue.name!r} was sent without {name}=, so {option.effect}. "
-                    f"Producers apply this option: declare the same {name}= in each of them."
-                )
+    def _warn_of_missing_label(self, queue: Queue[Any, Any], job: Mapping[str, Any]) -> None:
+        if queue.settings.options.label and "label" in job.get("omitted", ()) and not self._has_warned_of_label:
+            self._has_warned_of_label = True
+            report(
+                f"job {job['taskId']} of queue {queue.name!r} was sent without label=, so events and the console show "
+                "its input. Declare the same label= in each producer."
+            )
 
     def has_ended(self, error: RunstateError) -> bool:
         if isinstance(error, StoppedError):
