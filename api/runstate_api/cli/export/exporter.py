@@ -136,6 +136,7 @@ MAILBOX_SETTINGS = (
     "requirements",
     "paused",
     "onFailure",
+    "jobOptions",
 )
 
 

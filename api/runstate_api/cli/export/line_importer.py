@@ -351,7 +351,9 @@ class LineImporter:
                     raise  # earlier requirements can name a resource that has since been deleted or reduced
         self.limits.allow(line.get("requirements", {}))
         cleared: Line = {"requirements": {}} if any("requirements" in one for one in line.get("earlier", ())) else {}
-        self._call("PATCH", path, cleared | _fields(line, "mailboxId", "earlier", "paused"))
+        self._call("PATCH", path, cleared | _fields(line, "mailboxId", "earlier", "paused", "jobOptions"))
+        if "jobOptions" in line:
+            self._call("PUT", f"{path}/job-options", line["jobOptions"])
         if line.get("paused"):
             self._call("POST", f"{path}/pause", {})
 

@@ -174,6 +174,7 @@ def _find_run(view: View, scope_id: str) -> Run:
 
 
 def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSubmitted:
+    new = task_submission.with_job_options(queue, new)  # first, or an equal input could get another caller's job
     task = task_submission.find_existing(context, run, queue, new.task_key, new.ttl_ms, new.submission_id)
     if task is not None and task_submission.predates_undo(context, task, new.parent_id):
         task_submission.release_early(context, task)
