@@ -816,6 +816,7 @@ export interface components {
             tracestate?: string | null;
             parentId?: string | null;
             unstreamed?: boolean;
+            keyedBy?: ("CALLER" | "INPUT" | "SEND") | null;
             input?: unknown;
             label?: string | null;
             useRun?: boolean;
@@ -957,6 +958,12 @@ export interface components {
         IdempotencyAcknowledgeRequest: {
             keys: string[];
         };
+        JobOptions: {
+            keyed_by: "CALLER" | "INPUT" | "SEND";
+            partitioned: boolean;
+            ttl_ms: number | null;
+            per_partition: number | null;
+        };
         KeyView: {
             id: string;
             key?: string;
@@ -1028,6 +1035,7 @@ export interface components {
             createdAt: string;
             paused?: boolean;
             onFailure?: string;
+            jobOptions?: components["schemas"]["JobOptions"];
         };
         MailboxView: {
             id: string;
@@ -1041,6 +1049,7 @@ export interface components {
             createdAt: string;
             paused?: boolean;
             onFailure?: string;
+            jobOptions?: components["schemas"]["JobOptions"];
             ready: number;
             delayed: number;
             leased: number;
@@ -1073,6 +1082,12 @@ export interface components {
             requirements?: components["schemas"]["Requirements"] | null;
             onFailure?: ("NONE" | "NOTIFY" | "UNDO") | null;
             acceptEarlier?: boolean;
+        };
+        MailboxesSetJobOptionsRequest: {
+            keyedBy: "CALLER" | "INPUT" | "SEND";
+            partitioned?: boolean;
+            ttlMs?: number | null;
+            perPartition?: number | null;
         };
         ManyChanged: {
             changed: number;
@@ -1275,6 +1290,7 @@ export interface components {
             tracestate?: string | null;
             parentId?: string | null;
             unstreamed?: boolean;
+            keyedBy?: ("CALLER" | "INPUT" | "SEND") | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -1300,6 +1316,7 @@ export interface components {
             tracestate?: string | null;
             parentId?: string | null;
             unstreamed?: boolean;
+            keyedBy?: ("CALLER" | "INPUT" | "SEND") | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -1850,6 +1867,7 @@ export interface components {
             at?: string | null;
             lastTaskKey?: string | null;
             imported?: boolean;
+            keyedBy?: ("CALLER" | "INPUT" | "SEND") | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -2301,6 +2319,7 @@ export interface components {
             tracestate?: string | null;
             parentId?: string | null;
             unstreamed?: boolean;
+            keyedBy?: ("CALLER" | "INPUT" | "SEND") | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -2824,6 +2843,10 @@ export interface components {
             "POST /mailboxes/{mailboxId}/declined/wake": {
                 body: components["schemas"]["TasksWakeDeclinedRequest"];
                 response: components["schemas"]["ManyChanged"];
+            };
+            "PUT /mailboxes/{mailboxId}/job-options": {
+                body: components["schemas"]["MailboxesSetJobOptionsRequest"];
+                response: components["schemas"]["MailboxSettings"];
             };
             "POST /mailboxes/{mailboxId}/messages": {
                 body: components["schemas"]["MessagesSendRequest"];
