@@ -132,8 +132,8 @@ def test_the_notes_quote_the_file_to_restore() -> None:
 
 
 def test_documented_values_give_the_node_a_filter_and_a_backup_volume() -> None:
-    page = (CHART.parent / "docs/reference/deployment.md").read_text()
-    dockerfile, values = dict(sections(page))["Encrypted backups"]
+    page = (CHART.parents[1] / "SECURITY.md").read_text()
+    dockerfile, values = dict(sections(page))["Encrypt backups in containers"]
     manifests = rendered(yaml.safe_load(values.text))
     kubernetes_validate.validate(manifests["StatefulSet/runstate"], KUBERNETES[-1], strict=True)
     (node,) = node_pod(manifests)["containers"]

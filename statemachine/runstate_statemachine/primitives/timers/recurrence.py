@@ -33,7 +33,7 @@ EverySeconds: TypeAlias = Annotated[int, Meta(ge=1, le=SECONDS_MAX)]
 Cron: TypeAlias = Annotated[str, Meta(min_length=1, max_length=CRON_MAX)]
 TimeZone: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64)]
 WallMs: TypeAlias = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]  # a wall time that a node computes
-OffsetMs: TypeAlias = Annotated[int, Meta(gt=-86_400_000, lt=86_400_000)]  # of a time zone, from UTC
+OffsetMs: TypeAlias = Annotated[int, Meta(ge=-86_340_000, le=86_340_000)]  # from UTC, up to 23:59
 Missed: TypeAlias = Literal["SKIP", "CATCH_UP"]
 
 
