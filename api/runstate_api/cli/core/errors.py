@@ -3,6 +3,7 @@
 Commands raise `CommandError`, and `runstate_api.cli.main` prints it. A traceback that reaches the user is a bug.
 """
 
+import shlex
 import sys
 from importlib.util import find_spec
 
@@ -28,6 +29,6 @@ def missing_extra_error(action: str, package: str | None, extra: str) -> Command
     return CommandError(
         f"failed to {action}: the Python package {package} is not installed. Install the `{extra}` extra of "
         "runstate-cluster from a clone of its repository:\n"
-        f"  with pip: {sys.executable} -m pip install '.[{extra}]'\n"
+        f"  with pip: {shlex.quote(sys.executable)} -m pip install '.[{extra}]'\n"
         f"  with uv:  uv tool install '.[{','.join(kept)}]'"
     )

@@ -82,8 +82,9 @@ def test_missing_endpoints_error_lists_every_source(tmp_path: Path, monkeypatch:
 
 
 def test_named_directory_without_an_env_file_is_an_error(tmp_path: Path) -> None:
-    said = refusal(arguments("--data", str(tmp_path)), {"RUNSTATE_ENDPOINTS": "https://a"})
-    assert said == f"{tmp_path}/env does not exist; run `runstate up --data {tmp_path}` to create it"
+    data = tmp_path / "my cluster"
+    said = refusal(arguments("--data", str(data)), {"RUNSTATE_ENDPOINTS": "https://a"})
+    assert said == f"{data}/env does not exist; run `runstate up --data '{data}'` to create it"
 
 
 @pytest.mark.parametrize("listed", ["127.0.0.1:7070", "ftp://a", "http://"])
