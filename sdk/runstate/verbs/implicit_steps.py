@@ -66,7 +66,7 @@ class Sending(_ImplicitStep[T]):
     """
 
     request: Callable[[str], Coroutine[Any, Any, T]]
-    recipient: str = ""
+    recipient: str
 
     def _request(self) -> Coroutine[Any, Any, T]:
         return self.request("")

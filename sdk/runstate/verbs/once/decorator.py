@@ -20,7 +20,7 @@ from runstate._operations.durable.engine.calls import run_blocking
 from runstate._operations.durable.state.refusing import failing_job
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings import tools
-from runstate._operations.job_context import JOB
+from runstate._operations.job_context import JOB, once_owner
 from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.checking import is_checking, refuse_in_check
 from runstate._runtime.loop import private_loop
@@ -244,7 +244,8 @@ class _OnceHooks(StackableHooks):
             return None
         await self._prepare(space)
         key, seconds, ttl_ms = self._key, self._settings.lease_seconds, self._settings.ttl_ms
-        return {"once": drop_none(key=key.text, leaseSeconds=seconds, fingerprint=key.fingerprint, ttlMs=ttl_ms)}
+        step = drop_none(key=key.text, leaseSeconds=seconds, fingerprint=key.fingerprint, ttlMs=ttl_ms)
+        return {"once": step | once_owner(space)}
 
     def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
         self._hold(HeldKey(space, self._target, self._label, self._settings.lease_seconds, granted["once"], sent_at))
@@ -352,24 +353,21 @@ class _OnceHooks(StackableHooks):
     async def fail(self, error: BaseException) -> None:
         if self.lease.is_lost:
             return  # this caller no longer holds the key
-        verdict = classify(error, unstorable=self._unstorable, shared=self._is_shared).once
+        classified = classify(error, unstorable=self._unstorable, shared=self._is_shared)
+        verdict = classified.once
+        text = describe_error(classified.blamed)
         attempt_ended = self._job is not None and self._job.has_ended and verdict != "fail"
-        if (
-            verdict == "release"
-            or attempt_ended
-            or frameworks.is_control_flow(error)
-            or self._is_private(describe_error(error))
-        ):
+        if verdict == "release" or attempt_ended or frameworks.is_control_flow(error) or self._is_private(text):
             await self.abandon(error)
             return
         attempts = self._settings.attempts or (ATTEMPTS if self._job is None else ATTEMPTS_MAX)
         try:
-            failed = await self._held.fail(describe_error(error), 1 if verdict == "fail" else attempts)
+            failed = await self._held.fail(text, 1 if verdict == "fail" else attempts)
         except RunstateError as failure:
             logger.warning("failed to record the failure of %s, so its lease will expire: %s", self._label, failure)
             return
         if failed["state"] == "FAILED" and not isinstance(error, (ConfigError, ResultTooLargeError)):
-            raise OnceFailedError(describe_error(error), failed["attempts"] - self._held.unstarted) from error
+            raise OnceFailedError(text, failed["attempts"] - self._held.unstarted) from error
 
     def time_out(self, error: RunstateError) -> None:
         """Also free the key, because the job's next attempts could time out before the lease expires."""

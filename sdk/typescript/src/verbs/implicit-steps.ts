@@ -18,7 +18,7 @@ export function sendAsStep<T>(
   name: string,
   message: unknown,
   send: (key?: string) => Promise<T>,
-  recipient = '',
+  recipient: string,
 ): Promise<T> {
   const routine = routines.getStore();
   if (routine === undefined) return send();

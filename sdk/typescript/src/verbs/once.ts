@@ -21,7 +21,7 @@ import { failingJob } from '../operations/durable/state/refusing.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { declareTool } from '../operations/durable/warnings/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
-import { callGraceMs, currentJob } from '../operations/job-context.js';
+import { callGraceMs, currentJob, onceOwner } from '../operations/job-context.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import type { StoreWait } from '../operations/payload-store.js';
 import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../operations/payloads.js';
@@ -294,7 +294,7 @@ class OnceCall {
   stage(signal: AbortSignal | undefined): Stage {
     const { leaseSeconds, ttlMs } = this.#settings;
     return {
-      request: { once: { key: this.#target.key, leaseSeconds, ttlMs } },
+      request: { once: { key: this.#target.key, leaseSeconds, ttlMs, ...onceOwner(this.#space) } },
       adopt: async ({ once }, sentAt) => this.#checked(await this.#adopt(once!, sentAt, signal)),
       undo: ({ once }) => this.#release(once!.token!),
       resume: (found) => this.begin(signal, found),
@@ -329,7 +329,10 @@ class OnceCall {
   async #acquire(signal: AbortSignal | undefined): Promise<CallHooks | Wire<'OnceAcquired'>> {
     signal?.throwIfAborted();
     const [space, target, { leaseSeconds, ttlMs }] = [this.#space, this.#target, this.#settings];
-    const request = { body: { ...target, ...space.identity, leaseSeconds, ttlMs }, idempotencyKey: space.newKey() };
+    const request = {
+      body: { ...target, ...space.identity, ...onceOwner(space), leaseSeconds, ttlMs },
+      idempotencyKey: space.newKey(),
+    };
     const { body, sentAt } = await space
       .request('POST /once/acquire', { ...request, signal })
       .catch((error: unknown) => {
@@ -450,19 +453,23 @@ class OnceCall {
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
     const { started, unstorable, cancelled } = this.#call;
-    const verdict = classify(error, { unstarted: !started, unstorable, shared: this.#settings.shared }).once;
-    if (cancelled || verdict === 'release' || this.#isPrivate(describeError(error))) {
+    const { once: verdict, blamed } = classify(error, {
+      unstarted: !started,
+      unstorable,
+      shared: this.#settings.shared,
+    });
+    if (cancelled || verdict === 'release' || this.#isPrivate(describeError(blamed))) {
       lease.end();
       return this.#release(token, send);
     }
     lease.end();
     const attempts = verdict === 'fail' ? 1 : this.#settings.attempts;
-    const failed = await this.#sendFailure(token, error, attempts, send).catch((failure: unknown) => {
+    const failed = await this.#sendFailure(token, blamed, attempts, send).catch((failure: unknown) => {
       const warning = `failed to record the failure of ${lease.label}, so its lease will expire`;
       this.#space.session.warn(`${warning}: ${describeError(failure)}`);
     });
     if (failed?.state === 'FAILED' && !unstorable && !(error instanceof ConfigError)) {
-      throw new OnceFailedError(describeError(error), failed.attempts - this.#unstarted, { cause: error });
+      throw new OnceFailedError(describeError(blamed), failed.attempts - this.#unstarted, { cause: error });
     }
   }
 
