@@ -303,6 +303,14 @@ def test_boto3_with_record_replays_responses_streams_and_errors(boto, cloud, war
     client.close()
 
 
+def test_boto3_without_record_fails_a_durable_job_before_its_request(boto, cloud, warns):
+    warns.append("each replay would pay again")
+    queue = runstate.queue("unrecorded", lambda _: boto.client.converse(**CONVERSE), durable=True)
+    with serving(runstate, queues=[queue]), pytest.raises(runstate.TaskFailedError, match="pass record=True"):
+        queue.send(1).result(HANG_SECONDS)
+    assert cloud.paths == []
+
+
 LITELLM_CALLS = """
 import asyncio, contextlib, json, sys
 

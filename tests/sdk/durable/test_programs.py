@@ -601,7 +601,7 @@ def test_a_list_that_has_changed_never_gets_another_items_reply(scene, in_step):
 # ---------------------------------------------------------------------- other features
 
 
-def test_once_and_sleep_return_at_once_and_emit_repeats(scene, client):
+def test_once_emit_and_sleep_repeat_nothing_and_are_no_steps(scene, client):
     @client.once(name="research")
     async def research(topic):
         return await scene.ask("research", topic)
@@ -614,7 +614,7 @@ def test_once_and_sleep_return_at_once_and_emit_repeats(scene, client):
         await scene.crash()
 
     assert scene.restart(program) is None
-    assert (scene.paid, scene.effects, len(list(scene.job.events()))) == ([1, 0], ["research-1", "|"], 2)
+    assert (scene.paid, scene.effects, len(list(scene.job.events()))) == ([1, 0], ["research-1", "|"], 1)
     assert [each.name for each in scene.job.steps()] == ["act"]
 
 

@@ -528,7 +528,7 @@ describe('with changed code', () => {
 });
 
 describe('with other features', () => {
-  test('once and sleep return at once, and emit repeats', async (scene) => {
+  test('once, emit and sleep repeat nothing, and are no steps', async (scene) => {
     const research = scene.rs.once((topic) => scene.ask('research', topic), { name: 'research' });
     const program = async () => {
       const text = await research('acme');
@@ -541,7 +541,7 @@ describe('with other features', () => {
     saw(scene, [1, 0], ['research-1', '|']);
     const events = [];
     for await (const { type } of scene.job.events()) events.push(type);
-    assert.deepEqual(events, ['progress', 'progress']);
+    assert.deepEqual(events, ['progress']);
     assert.deepEqual(
       (await scene.job.steps()).map(({ name }) => name),
       ['act'],
