@@ -11,12 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import secrets
-import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from decimal import Decimal
@@ -27,6 +25,7 @@ from runstate._operations.billing.spending import read_run_total
 from runstate._operations.call_tracking import call_variable
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.job_context import JOB, JobContext, job_in
+from runstate._operations.named_runs import join_run
 from runstate._operations.pool_work import POOL_JOB, is_settled
 from runstate._operations.purges import is_missing_run, purge_run
 from runstate._runtime.checking import is_checking
@@ -45,7 +44,6 @@ from runstate.verbs.context import RunContext, RunInfo, context
 
 POLL_INTERVAL_SECONDS = 5.0
 WATCH_AFTER_SHARE = 0.2  # of that interval; the run is joined by then, and most calls have ended
-_ID_SHAPE = re.compile(r"scp_[0-9a-f]+")
 
 USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
 WORKER_RUN: ContextVar[Run | None] = ContextVar(
@@ -347,22 +345,10 @@ class Run:
         else:
             deadline = None if self.deadline is None else await self.space.timestamp_after(self.deadline)
         if self.parent is None:
-            name = self.name or self.space.session.config.run
-            if _ID_SHAPE.fullmatch(name):
-                await self.space.cached(("run name", name), lambda: self._warn_if_id(name))
-            return (await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))).body
+            return await join_run(self.space, self.name or self.space.session.config.run, deadline)
         parent = await (self.parent.info() if self._reopens else self.parent.join())
         body = drop_none(name=self.name, parentId=parent.id, deadline=deadline, **self._key_and_tags)
         return (await self.space.request("POST", "/scopes", body)).body
-
-    async def _warn_if_id(self, name: str) -> None:
-        with suppress(RunstateError):
-            await self._open(name)
-            warnings.warn(
-                f"{name!r} is the ID of a run, but is used as a name, so this client joins a different run. To open "
-                f"the existing one, call run(id={name!r}).",
-                stacklevel=1,  # the caller's frames are in another thread
-            )
 
     async def end(self, action: str) -> None:
         """End the run, unless the client has already seen it end. `action` is "cancel" or "complete"."""

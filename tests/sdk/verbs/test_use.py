@@ -64,13 +64,22 @@ def test_key_gives_the_same_child_also_after_its_end(client, shared_space, name)
     assert (handle.id, handle.status()["tags"]) == (run_id, {"customer": "acme"})
 
 
-def test_run_by_id_never_creates_and_an_id_as_a_name_warns(client):
+def test_run_by_id_never_creates(client):
     with pytest.raises(NotFoundError, match="To create a run"):
         pickle.loads(pickle.dumps(client.run(id="scp_ffffffff"))).run_id()
-    with pytest.warns(UserWarning, match=r"run\(id="):
-        client.run(client.run_id()).run_id()
-    client.run(client.run_id()).run_id()
-    client.run("scp_ffffffff").run_id()
+
+
+def test_id_of_a_run_is_refused_as_a_name(client):
+    for join in (lambda name: client.run(name).stop(), client.scopes.join):
+        with pytest.raises(ConfigError, match=r"run\(id="):
+            join(client.run_id())
+    client.run("scp_" + "f" * 20).run_id()
+
+
+def test_stored_run_whose_name_is_an_id_opens(client):
+    name = client.run_id()
+    stored = run_sync(client._run.space.request("PUT", f"/runs/{name}", {})).body["id"]
+    assert client.run(name).run_id() == stored
 
 
 @pytest.mark.parametrize(

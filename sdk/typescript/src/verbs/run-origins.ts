@@ -4,12 +4,10 @@ import { checkName, checkOptions, show } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { isPlainObject } from '../json.js';
+import { joinRun } from '../operations/named-runs.js';
 import { type ChildIdentity, childFields, type ChildFields } from '../operations/runs.js';
-import { debug } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-
-const RUN_ID = /^scp_[0-9a-f]{20}$/;
 
 export interface RunOptions {
   /** How long after its creation the run ends. It has no effect on a run that already exists. */
@@ -70,9 +68,7 @@ export async function openRun(space: Space, origin: Origin, parentId: string | u
     };
     return space.call('POST /scopes', { body });
   }
-  const { name = space.connection.config.run } = origin;
-  if (RUN_ID.test(name)) await warnIfId(space, name);
-  return space.call('PUT /runs/{name}', { params: { name }, body: { deadline } });
+  return joinRun(space, origin.name ?? space.connection.config.run, deadline);
 }
 
 async function readRun(space: Space, scopeId: string): Promise<Wire<'ScopeView'>> {
@@ -86,16 +82,4 @@ async function readRun(space: Space, scopeId: string): Promise<Wire<'ScopeView'>
       error,
     );
   }
-}
-
-async function warnIfId(space: Space, name: string): Promise<void> {
-  try {
-    await readRun(space, name);
-  } catch (error) {
-    return debug('the name of the run is not known as an ID: %s', error);
-  }
-  space.session.warnOnce(
-    `'${name}' is the ID of a run, but is used as the name of another. To open that run, call run({ id: '${name}' }).`,
-    'ID as name',
-  );
 }

@@ -32,16 +32,18 @@ describe('opening a run', { concurrency: true }, () => {
     });
   });
 
-  test('an ID never creates a run, and one that is used as a name warns once', async (t) => {
-    const { server, rs, warned } = await start(t);
+  test('an ID never creates a run, and is refused as the name of a new one', async (t) => {
+    const { server, rs } = await start(t);
     const missing = `scp_${'f'.repeat(20)}`;
     await assert.rejects(rs.run({ id: missing }).stop(), { name: 'NotFoundError', message: /check the ID/ });
     assert.deepEqual((await server.http('GET', '/scopes')).scopes, []);
     await rs.run(missing).runId();
     assert.deepEqual(server.warnings, []);
     const id = await rs.runId();
-    await Promise.all([rs.run(id).runId(), rs.run(id).runId()]);
-    assert.equal(warned(`run({ id: '${id}' })`), 1);
+    await assert.rejects(rs.run(id).stop(), { name: 'ConfigError', message: /run\(\{ id: / });
+    await assert.rejects(rs.scopes.join(id), { name: 'ConfigError' });
+    const stored = await server.http('PUT', `/runs/${id}`, {});
+    assert.equal(await rs.run(id).runId(), stored.id);
   });
 
   test('a repeated request gets its old job from the ended run, and starts nothing', async (t) => {
