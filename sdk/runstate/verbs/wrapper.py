@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
 import sys
@@ -14,14 +13,13 @@ from runstate._operations import call_tracking
 from runstate._operations.durable.state.routines import keeping_busy
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.sync_bridge import in_a_loop
 from runstate._runtime.threads import is_async
 from runstate.errors import ConfigError
 from runstate.verbs.calls.deferred import Deferred
 from runstate.verbs.calls.free import FreeHooks
 from runstate.verbs.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
 from runstate.verbs.calls.open_call import OpenCall
-from runstate.verbs.calls.prediction import FORWARDING, Predictor, Returns, expected_by
+from runstate.verbs.calls.prediction import FORWARDING, Returns, expected_by, predict
 from runstate.verbs.calls.results import PLAIN_TYPES, is_stream
 from runstate.verbs.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
 from runstate.verbs.calls.streams import Follower, follow, start_async_generator
@@ -78,7 +76,6 @@ class _Calls:
 
     def __init__(self, run: Run, function: Callable[..., Any], layer: Layer) -> None:
         self.function = function
-        self.predictor = Predictor(function, learns=not layer.only_before)
         self.before = layer.only_before
         self._run = run
         self._make = layer.make
@@ -91,14 +88,14 @@ class _Calls:
         if inner._run is self._run and len(layers) <= LAYERS_MAX and sum(each.stores_result for each in layers) < 2:
             self._layers, self._inner = layers, (inner, *inner._inner)
 
-    def call_plain(self, args: Args, kwargs: Kwargs, in_loop: bool) -> Any:
-        """Make a blocking call of a plain function. Inner wrappers are merged if each of them would block too."""
-        if not self._inner or is_checking() or any(each.predicts_async(args, kwargs, in_loop) for each in self._inner):
-            return self.blocking(args, kwargs, in_loop)
+    def call_plain(self, args: Args, kwargs: Kwargs) -> Any:
+        """Make a blocking call of a plain function."""
+        if not self._inner or is_checking():
+            return self.blocking(args, kwargs)
         with call_tracking.PREPARING:
             stack = Stack(self._run.current(), self._layers, args, kwargs)
         try:
-            return self.blocking(args, kwargs, in_loop, stack)
+            return self.blocking(args, kwargs, stack)
         finally:
             if stack.must_finish:
                 with keeping_busy(_ENDING):
@@ -117,10 +114,6 @@ class _Calls:
                 with keeping_busy(_ENDING):
                     await run_async(stack.finish(), shield=True)
 
-    def predicts_async(self, args: Args, kwargs: Kwargs, in_loop: bool) -> bool:
-        """Return whether this wrapper would not block, although an outer one does. Only earlier results can differ."""
-        return in_loop and self.predictor.predict(args, kwargs, in_loop) is not Returns.VALUE
-
     def _prepare(self, args: Args, kwargs: Kwargs, stack: Stack | None) -> tuple[Run, CallHooks]:
         """Return the run and the hooks of a call."""
         with call_tracking.PREPARING:
@@ -131,17 +124,16 @@ class _Calls:
                 return run, FreeHooks(run)
             return run, self._make(run, args, kwargs)
 
-    def blocking(self, args: Args, kwargs: Kwargs, in_loop: bool, stack: Stack | None = None) -> Any:
+    def blocking(self, args: Args, kwargs: Kwargs, stack: Stack | None = None) -> Any:
         """Wait for the verb in this thread, and call the function."""
         run, hooks = self._prepare(args, kwargs, stack)
 
         def work() -> Any:
             with call_tracking.calling(self.function) as returned:
                 if stack is not None and self._inner:
-                    value = self._inner[0].blocking(args, kwargs, in_loop, stack)
+                    value = self._inner[0].blocking(args, kwargs, stack)
                 else:
                     value = self.function(*args, **kwargs)
-                self.predictor.observe(args, kwargs, in_loop, value)
                 return Unfinished(value) if self._continues(hooks, value, awaited=False) else returned(value)
 
         return self._deliver(run, hooks, call_with_hooks(run, hooks, work, stack or ALONE))
@@ -159,8 +151,6 @@ class _Calls:
                     value = self._inner[0].waiting(args, kwargs, invoke, awaited=True, stack=stack)
                 else:
                     value = invoke(self.function, args, kwargs)
-                if invoke is not _invoke:
-                    self.predictor.observe(args, kwargs, True, value)
                 if awaited and inspect.isawaitable(value):
                     value = await value
                 return Unfinished(value) if self._continues(hooks, value, awaited=awaited) else returned(value)
@@ -230,21 +220,20 @@ def _expected_by(caller: FrameType | None) -> Returns:
 
 def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
-        in_loop = in_a_loop()
         kind = _expected_by(sys._getframe().f_back)
         if kind is Returns.VALUE:
-            kind = calls.predictor.predict(args, kwargs, in_loop)
-        elif kind is Returns.COROUTINE and calls.before and calls.predictor.predict(args, kwargs, in_loop) is not kind:
+            kind = predict(calls.function, args)
+        elif kind is Returns.COROUTINE and calls.before and predict(calls.function, args) is not kind:
             kind = Returns.ASYNC_OBJECT  # it may be a task, which a cache in between hands to several callers
-        if kind is Returns.VALUE or (kind is Returns.FUTURE and not in_loop):
-            return calls.call_plain(args, kwargs, in_loop)
+        if kind is Returns.VALUE:
+            return calls.call_plain(args, kwargs)
         use = USE.get()
         if kind is Returns.ASYNC_OBJECT:
             return Deferred(lambda: calls.deferred(use, args, kwargs, _invoke_for_async_object, awaited=False))
         coroutine: Any = calls.deferred(use, args, kwargs, _invoke_for_coroutine, awaited=True)
         # If the prediction is wrong, the caller may never await it, and Python's warning must name the user's function.
         coroutine.__qualname__ = getattr(calls.function, "__qualname__", None) or repr(calls.function)
-        return asyncio.ensure_future(coroutine) if kind is Returns.FUTURE else coroutine
+        return coroutine
 
     FORWARDING.add(call.__code__)
     return call
@@ -259,7 +248,7 @@ def _async_wrapper(calls: _Calls) -> Callable[..., Any]:
 
 def _generator_wrapper(calls: _Calls) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-        return (yield from calls.blocking(args, kwargs, False))
+        return (yield from calls.blocking(args, kwargs))
 
     return call
 

@@ -11,7 +11,7 @@ import pytest
 
 from runstate._values.codec import input_codec, result_codec
 from runstate.keys import work_key
-from runstate.verbs.calls.prediction import Predictor, Returns
+from runstate.verbs.calls.prediction import Returns, predict
 from runstate.verbs.once.call_keys import KeyMaker
 
 if TYPE_CHECKING:
@@ -84,4 +84,4 @@ def test_prediction_reads_the_return_annotation():
     def hidden(delay: typing.OnlyInStubs) -> Awaitable[int]:
         return [asyncio.sleep][0](delay)
 
-    assert Predictor(hidden, learns=False).predict((0,), {}, False) is Returns.COROUTINE
+    assert predict(hidden, (0,)) is Returns.COROUTINE

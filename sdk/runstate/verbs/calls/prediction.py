@@ -2,14 +2,14 @@
 
 The wrapper must choose before the call: block until the verb is ready, or return at once and wait when the result is
 used. A wrong choice of the second kind would hand a coroutine to code that expects a value, so it needs evidence.
-`__wrapped__` is not evidence, because a wrapper of an `async def` may run the coroutine itself.
+`__wrapped__` is not evidence, because a wrapper of an `async def` may run the coroutine itself. Nor are earlier
+results, because a dispatcher may call an async tool and then a synchronous one.
 
 Bytecode that this module does not recognize only means that there is no evidence.
 """
 
 from __future__ import annotations
 
-import asyncio
 import bisect
 import dis
 import enum
@@ -17,17 +17,15 @@ import functools
 import inspect
 import re
 from collections import ChainMap
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MemberDescriptorType, MethodType
+from collections.abc import Callable, Mapping, Sequence
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MemberDescriptorType
 from typing import Any
 
 from runstate._runtime.definitions import closure
 from runstate._runtime.threads import is_async
 from runstate._values.annotations import own_annotations
-from runstate.verbs.calls.results import PLAIN_TYPES, has_any, has_only_protocols, is_unfinished
 
 _DEPTH = 8  # functions followed from a wrapper to an `async def`
-_SHAPES = 256  # kinds of arguments remembered for one function
 _CALLS = {"CALL", "CALL_KW", "CALL_METHOD", "CALL_FUNCTION", "CALL_FUNCTION_KW", "CALL_FUNCTION_EX"}
 _NAMES = {"LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_CHECK"}
 # What an instruction leaves on top of the stack, in the notation of `_trace`. The default is one unknown value.
@@ -40,65 +38,17 @@ _ANNOTATION = re.compile(r"([\w.]+\.)?(Awaitable|Coroutine)(\[.*\])?")
 FORWARDING: set[CodeType] = set()  # the code of SDK wrappers, whose result is of the same kind as that of `__wrapped__`
 
 
-class Returns(enum.IntEnum):
-    """What a call returns. If a function returns several kinds, the first in this order is the safest to expect."""
+class Returns(enum.Enum):
+    """What a call returns."""
 
     VALUE = enum.auto()
-    ASYNC_OBJECT = enum.auto()  # for `async with`, `async for` or `await`, but neither of the next two
-    FUTURE = enum.auto()
+    ASYNC_OBJECT = enum.auto()  # for `async with`, `async for` or `await`, but no coroutine
     COROUTINE = enum.auto()
 
 
-class Predictor:
-    """Predicts the results of one function from the call site, from its earlier results and from its code."""
-
-    def __init__(self, function: Callable[..., Any], *, learns: bool) -> None:
-        """`learns` is whether earlier results count as evidence.
-
-        They are the weakest evidence, so they are only for a verb that holds something until the result is finished.
-        If such a verb blocks an event loop, it may be waiting for a call that needs the same loop.
-        """
-        self._function = function
-        self._learns = learns
-        self._seen: dict[Hashable, Returns] = {}
-
-    def predict(self, args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool) -> Returns:
-        """Return the kind of result to expect, which is VALUE unless there is evidence for another."""
-        seen = self._seen.get(_shape(args, kwargs)) if in_loop and self._seen else None
-        return seen or (Returns.COROUTINE if _returns_coroutine(self._function, args, _DEPTH) else Returns.VALUE)
-
-    def observe(self, args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool, value: Any) -> None:
-        """Remember the kind of a result. Arguments that have ever led to a plain value predict one from then on."""
-        if not (in_loop and self._learns):
-            return
-        shape = _shape(args, kwargs)
-        kind = self._classify(value)
-        if shape in self._seen or len(self._seen) < _SHAPES:
-            self._seen[shape] = min(kind, self._seen.get(shape, kind))
-
-    def _classify(self, value: Any) -> Returns:
-        if type(value) in PLAIN_TYPES:
-            return Returns.VALUE
-        if inspect.iscoroutine(value):
-            return Returns.COROUTINE
-        if isinstance(value, asyncio.Future):
-            return Returns.FUTURE
-        if not has_any(value, "__await__", "__aiter__", "__aenter__") or has_any(value, "__iter__", "__enter__"):
-            return Returns.VALUE
-        # A `Deferred` has none of the result's other methods until it is used, as in `find().to_list()`.
-        replaceable = inspect.isawaitable(value) or inspect.isasyncgen(value) or has_only_protocols(value)
-        return Returns.ASYNC_OBJECT if replaceable and is_unfinished(value) else Returns.VALUE
-
-
-def _shape(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
-    """Summarize what commonly selects between a function's blocking and async modes: types, flags and callbacks."""
-
-    def summarize(value: Any) -> Hashable:
-        if type(value) in (FunctionType, MethodType, functools.partial):
-            return getattr(value, "__code__", None), is_async(value)
-        return value if type(value) is bool else id(type(value))
-
-    return *kwargs, *map(summarize, (*args, *kwargs.values()))
+def predict(function: Callable[..., Any], args: Sequence[Any]) -> Returns:
+    """Return the kind of result to expect, which is VALUE unless the function's code is evidence for another."""
+    return Returns.COROUTINE if _returns_coroutine(function, args, _DEPTH) else Returns.VALUE
 
 
 def expected_by(caller: FrameType) -> Returns:
