@@ -30,7 +30,9 @@ export const mut = (text) => h`<span class="mut">${text}</span>`;
 const NAME_OR_COMMAND = /((?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|`(?:'[^']*'|"[^"]*"|[^`'"])*`)/;
 /** A message of the server, with its commands as code. */
 export const withCode = (text) =>
-  text.split(NAME_OR_COMMAND).map((part, i) => (i % 2 && part[0] === '`' ? h`<code>${part.slice(1, -1)}</code>` : part));
+  text
+    .split(NAME_OR_COMMAND)
+    .map((part, i) => (i % 2 && part[0] === '`' ? h`<code>${part.slice(1, -1)}</code>` : part));
 /** A run's tags, each as a link to the runs that have it. */
 export const tagLinks = (tags) =>
   Object.entries(tags).map((tag) => h`${link(to('runs', { tag: tag.join('=') }), tag.join('='), 'tag')} `);
