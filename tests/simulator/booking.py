@@ -1,13 +1,17 @@
 """Take a booking agent with undo hooks through incidents. Each reservation must end as confirmed or as released.
 
-The first generation reserves slowly, and its payment fails. The operator retries the job whenever it has ended without
-success, as soon as the cluster allows that. The job's result is the customer's confirmation.
+Two customers send the same input. Their first generations reserve slowly, and their payments fail. The operator retries
+one's job whenever it has ended without success, as soon as the cluster allows that. It ends the other's request, whose
+undo fails until it is retried after a purge. It purges all ended runs at every turn, and finally repeats both requests.
+A job's result is the customer's confirmation.
 """
 
 import re
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import runstate
 from runstate_api.cli.core.errors import CommandError
 from tests.generator.logs import UNHANDLED_ERRORS
 from tests.simulator.trial import Trial
@@ -16,6 +20,8 @@ from tests.simulator.world.moves import move_space
 
 SETTLE_SECONDS = 150  # after which no step is still running
 UNFINISHED = ("PENDING", "RUNNING")
+RETRIED = "acme"
+ABANDONED = "globex"
 
 
 def check_reservations(effects, confirmed):
@@ -30,8 +36,29 @@ def check_reservations(effects, confirmed):
             released.add(name)
     for name in sorted(set(confirmed) - (held - released)):
         yield f"the customer has a confirmation of {name}, which was released or never reserved"
+    for name in sorted({name for name in confirmed if confirmed.count(name) > 1}):
+        yield f"several customers have a confirmation of {name}"
     for name in sorted(held - set(confirmed)):
         yield f"{name} is neither confirmed nor released"
+
+
+class Trip:
+    """One customer's request, with the newest view of its job. That view outlasts a purge."""
+
+    def __init__(self, customer):
+        self.customer = customer
+        self.request = None
+        self.job = {}
+        self.has_ended = False
+
+    def send(self, client):
+        request = client.child("request", key=self.customer, tags={"customer": self.customer})
+        with runstate.use(request):
+            return request, client.agent("trips").send("Lisbon", key="trip").id
+
+    def end(self, how):
+        self.has_ended = True
+        getattr(self.request, how)()
 
 
 class BookingOperator:
@@ -41,66 +68,101 @@ class BookingOperator:
         self.problems = []
         self.is_done = False
         self.is_quiet = False
-        self.confirmed = []
         self._call = call
-        self._request = None
-        self._job = {}
+        self._client = None
+        self._retried = Trip(RETRIED)
+        self._abandoned = Trip(ABANDONED)
+        self._trips = [self._retried, self._abandoned]
         self._tasks = []
         self._seen = None
-        self._is_stopped = False
+        self._has_purged_failed_undo = False
+
+    @property
+    def confirmed(self):
+        return [name for trip in self._trips for name in trip.job.get("outcome", [])]
 
     def send(self, client):
-        self._request = client.child("request", key="trip")
-        self._job = {"id": self._request.agent("trips").send("acme", key="trip").id}
+        self._client = client
+        for trip in self._trips:
+            if not trip.has_ended:
+                trip.request, job_id = trip.send(client)
+                trip.job = {"id": job_id}
 
     def look(self, _):
         self._tasks = self._call("GET", "/tasks").body["tasks"]
-        self._job = self._call("GET", f"/tasks/{self._job['id']}").body  # second, so that it is no older than the list
+        for trip in self._trips:  # second, so that a job is no older than the list
+            if (reply := self._call("GET", f"/tasks/{trip.job['id']}")).status == 200:
+                trip.job = reply.body
         seen = [(task["id"], task["state"], task.get("steps"), task.get("hook")) for task in self._tasks]
         self.is_quiet = seen == self._seen
         self._seen = seen
 
     def check(self, must_finish_branches):
         is_settled = not any(task["state"] in UNFINISHED or "hook" in task for task in self._tasks)
-        self.is_done = bool(self.problems) or (is_settled and (self._is_stopped or self._job["state"] == "SUCCEEDED"))
-        self.confirmed = self._job.get("outcome", [])
+        self.is_done = bool(self.problems) or (is_settled and all(trip.has_ended for trip in self._trips))
 
     def act(self):
         for question in self._call("GET", "/questions").body["questions"]:
             self._call("POST", f"/tasks/{question['taskId']}/send", {"topic": question["id"], "data": True})
-        if self._job["state"] in ("FAILED", "CANCELLED") and not self._is_stopped:
-            self._retry()
+        for trip in self._trips:
+            if trip.has_ended or trip.job["state"] in UNFINISHED:
+                continue
+            if trip is self._retried and trip.job["state"] != "SUCCEEDED":
+                self._retry(trip)
+            else:
+                trip.end("finish")
+        self._purge_and_retry_undo()
 
-    def _retry(self):
-        reply = self._call("POST", f"/tasks/{self._job['id']}/retry", {})
+    def _purge_and_retry_undo(self):
+        """The failed undo is retried only in the turn after a purge, and only once."""
+        closed = Path(f"closed-{ABANDONED}")
+        failed = [task["hook"]["taskId"] for task in self._tasks if task.get("hook", {}).get("failed")]
+        if failed and self._has_purged_failed_undo and closed.exists():
+            closed.unlink()
+            self._call("POST", f"/tasks/{failed[0]}/retry", {})
+        if any(trip.has_ended for trip in self._trips):
+            self._call("POST", "/purges", {"olderThanSeconds": 0})
+            self._has_purged_failed_undo = bool(failed)
+
+    def _retry(self, trip):
+        reply = self._call("POST", f"/tasks/{trip.job['id']}/retry", {})
         if reply.status < 300:
-            self._job = {"id": reply.body["taskId"]}
+            trip.job = {"id": reply.body["taskId"]}
             self._set_limit("100")
-            for name in ("slow", "down"):
+            for name in ("slow", f"declined-{trip.customer}"):
                 Path(name).unlink(missing_ok=True)
         elif reply.body["error"]["details"].get("reason") != "undoing":
             self.problems.append(f"the retry was refused: {reply.body}")
+
+    def repeat_requests(self):
+        """Purge the ended requests, and send each again, as a browser may."""
+        self._call("POST", "/purges", {"olderThanSeconds": 0})
+        KERNEL.sleep(1)
+        for trip in (trip for trip in self._trips if trip.has_ended):
+            with suppress(runstate.StoppedError):
+                _, job_id = trip.send(self._client)
+                self.problems.append(f"the repeated request of {trip.customer} has got job {job_id} after a purge")
 
     def _set_limit(self, minor):
         [budget] = self._call("GET", "/budgets").body["budgets"]
         self._call("PATCH", f"/budgets/{budget['id']}", {"limitMinor": minor})
 
     def interfere(self, plan):
+        trip = self._retried
         unfinished = [task["id"] for task in self._tasks if task["state"] in UNFINISHED and "hookFor" not in task]
         match plan:
             case "stop":
-                self._is_stopped = True
-                self._request.stop()
+                trip.end("stop")
             case "cap":
                 self._set_limit("0")
             case "wake":
-                self._call("POST", f"/tasks/{self._job['id']}/wake", {})
+                self._call("POST", f"/tasks/{trip.job['id']}/wake", {})
             case "cancel any job" if unfinished:
                 self._call("POST", f"/tasks/{unfinished[-1]}/cancel", {})
             case _:
-                self._call("POST", f"/tasks/{self._job['id']}/cancel", {})
+                self._call("POST", f"/tasks/{trip.job['id']}/cancel", {})
         if plan == "repair":  # which would replay a reservation that the hook releases
-            reply = self._call("POST", f"/tasks/{self._job['id']}/retry", {"fromStep": 3})
+            reply = self._call("POST", f"/tasks/{trip.job['id']}/retry", {"fromStep": 3})
             if reply.status < 300:
                 self.problems.append("a retry from a step was accepted")
 
@@ -109,7 +171,7 @@ class BookingOperator:
 
 
 class BookingTrial(Trial):
-    """A `long-cancel` stops the request's run, so that no retry follows."""
+    """A `long-cancel` stops the retried customer's run, so that no retry follows."""
 
     def __init__(self, scenario, server, start_worker):
         def start_booking(settings, *others):
@@ -119,7 +181,7 @@ class BookingTrial(Trial):
         self.operator = BookingOperator(server.call)
 
     def run(self):
-        for name in ("slow", "down", "bookings"):
+        for name in ("slow", "bookings", f"declined-{RETRIED}", f"declined-{ABANDONED}", f"closed-{ABANDONED}"):
             Path(name).touch()
         self._server.start()
         self._server.on_worker_request = self._on_request
@@ -131,6 +193,8 @@ class BookingTrial(Trial):
         self._incidents.clear()
         self._is_in_incident = True
         KERNEL.sleep(SETTLE_SECONDS)
+        if not self.operator.problems:
+            self.operator.repeat_requests()
         effects = Path("bookings").read_text().splitlines()
         log = "".join(text for process in self._processes() for text in process.log)
         errors = [line for line in log.splitlines() if re.search(UNHANDLED_ERRORS, line)]

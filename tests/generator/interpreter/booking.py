@@ -1,14 +1,18 @@
 """A booking agent with a sub-agent and hooks that undo both, for `tests/simulator/booking.py`.
 
-A reservation takes longer than a lease while the file "slow" exists, and cannot be interrupted. The payment fails while
-the file "down" exists. Every effect is a line in the file "bookings". `booking.js` of the TypeScript tests is its twin.
+It reserves a seat in a synchronous step. In parallel, it then reserves a room in a step of the handler's kind, a table
+in a `once` function, and a car in the sub-agent. A reservation takes longer than a lease while the file "slow" exists.
+A customer's payment fails while the file "declined-CUSTOMER" exists, and their undo while "closed-CUSTOMER" does. Every
+effect is a line in the file "bookings". `booking.js` of the TypeScript tests is its twin.
 """
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import runstate
+from runstate._operations.durable.engine.calls import run_blocking
 from tests.generator.interpreter.modes import Tasks, Threads
 
 SLOW_SECONDS = 35
@@ -26,13 +30,19 @@ def reserve(name=None):
     return name
 
 
-def pay(_):
-    if Path("down").exists():
-        raise runstate.NonRetryableError("the payment service is down")
+async def areserve(name=None):
+    """The request takes effect even if its caller is cancelled."""
+    return await asyncio.to_thread(reserve, name)
 
 
-def release(name):
-    write("released", name)
+def pay():
+    if Path(f"declined-{runstate.context().run.key}").exists():
+        raise runstate.NonRetryableError("the card was declined")
+
+
+def release(*names):
+    for name in names:
+        write("released", name)
 
 
 def do_nothing():
@@ -46,6 +56,11 @@ class Interpreter:
         self.is_async = settings["mode"] == "async"
         self.mode = (Tasks if self.is_async else Threads)(runstate.llm.Meter("openai"), transport=transport)
         self.pay = runstate.budget("fares", reserve="1")(pay)
+        self.reserve_room = runstate.step(areserve if self.is_async else reserve, name="room")
+        # Its key is the same for all customers and generations, so a result that an undo has left would be confirmed.
+        self.reserve_table = runstate.once(
+            areserve if self.is_async else reserve, name="table", key=lambda name: "table"
+        )
         self.cars = runstate.agent("cars", self.mode.adapt(self.rent_car))
         self.cars.on_failure(self.mode.adapt(self.return_car), undo=True)
         self.trips = runstate.agent("trips", self.mode.adapt(self.book_trip))
@@ -59,23 +74,39 @@ class Interpreter:
         step = runstate.step(function, name=name)
         return await asyncio.to_thread(step, *args) if self.is_async else step(*args)
 
+    async def parallel(self, *branches):
+        if self.is_async:
+            async with asyncio.TaskGroup() as group:
+                futures = [group.create_task(branch) for branch in branches]
+        else:
+            with ThreadPoolExecutor(len(branches)) as pool:
+                futures = [pool.submit(run_blocking, branch) for branch in branches]
+        return [future.result() for future in futures]
+
     async def rent_car(self, seat):
         return await self.step("reserve", reserve, f"{seat}/car")
 
     async def return_car(self, failure):
         await self.step("release", release, f"{failure.input}/car")
 
-    async def book_trip(self, customer):
+    async def book_trip(self, _):
         if self.build:
             await self.step(self.build, do_nothing)
         seat = await self.step("reserve", reserve)
-        [car] = await self.mode.verb(self.cars, "gather", [seat])
+        room, table, [car] = await self.parallel(
+            self.mode.call(self.reserve_room),
+            self.mode.call(self.reserve_table, f"{seat}/table"),
+            self.mode.verb(self.cars, "gather", [seat]),
+        )
         await self.mode.verb(runstate, "ask", "Book it?")
-        await self.step("pay", self.pay, customer)
-        return [seat, car]
+        await self.step("pay", self.pay)
+        return [seat, room, table, car]
 
     async def cancel_trip(self, failure):
+        if Path(f"closed-{failure.tags['customer']}").exists():
+            raise runstate.NonRetryableError("the airline is closed")
         for step in failure.steps:
-            if step.name == "reserve":
-                await self.step("release", release, f"{step.key}/car")  # a sub-agent that has succeeded gets no hook
+            if step.name == "reserve":  # a sub-agent that has succeeded gets no hook, so this returns the car too
+                await self.step("release", release, step.key, f"{step.key}/table", f"{step.key}/car")
+            elif step.name == "room":
                 await self.step("release", release, step.key)

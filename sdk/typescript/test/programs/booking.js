@@ -14,30 +14,37 @@ async function makeReservation({ name = context().key }) {
 }
 
 function charge() {
-  if (existsSync('down')) throw new NonRetryableError('the payment service is down');
+  if (existsSync(`declined-${context().run.key}`)) throw new NonRetryableError('the card was declined');
 }
 
 export function serveBookings({ run, build, leftovers }) {
   runstate.configure({ run, build: build ?? undefined, leftovers });
   const reserve = step(makeReservation, { name: 'reserve' });
-  const release = step((name) => write('released', name), { name: 'release' });
+  const reserveRoom = step(makeReservation, { name: 'room' });
+  const reserveTable = runstate.once(makeReservation, { name: 'table', key: () => 'table' });
+  const release = step((...names) => names.forEach((name) => write('released', name)), { name: 'release' });
   const pay = step(runstate.budget('fares', charge, { reserve: '1' }), { name: 'pay' });
 
   const cars = runstate.agent('cars', (seat) => reserve({ name: `${seat}/car` }));
   cars.onFailure(({ input }) => release(`${input}/car`), { undo: true });
 
-  const trips = runstate.agent('trips', async (customer) => {
+  const trips = runstate.agent('trips', async () => {
     if (build) await step(() => {}, { name: build })();
     const seat = await reserve({});
-    const [car] = await cars.gather([seat]);
+    const [room, table, [car]] = await Promise.all([
+      reserveRoom({}),
+      reserveTable({ name: `${seat}/table` }),
+      cars.gather([seat]),
+    ]);
     await ask('Book it?');
-    await pay(customer);
-    return [seat, car];
+    await pay();
+    return [seat, room, table, car];
   });
-  const cancelTrip = async ({ steps }) => {
-    for (const { key } of steps.filter(({ name }) => name === 'reserve')) {
-      await release(`${key}/car`); // a sub-agent that has succeeded gets no hook
-      await release(key);
+  const cancelTrip = async ({ steps, tags }) => {
+    if (existsSync(`closed-${tags.customer}`)) throw new NonRetryableError('the airline is closed');
+    for (const { name, key } of steps) {
+      if (name === 'reserve') await release(key, `${key}/table`, `${key}/car`);
+      if (name === 'room') await release(key);
     }
   };
   trips.onFailure(cancelTrip, { undo: true });
