@@ -958,11 +958,11 @@ export interface components {
         IdempotencyAcknowledgeRequest: {
             keys: string[];
         };
-        JobOptions: {
-            keyed_by: "CALLER" | "INPUT" | "SEND";
+        JobOptionsView: {
+            keyedBy: "CALLER" | "INPUT" | "SEND";
             partitioned: boolean;
-            ttl_ms: number | null;
-            per_partition: number | null;
+            ttlMs: number | null;
+            perPartition: number | null;
         };
         KeyView: {
             id: string;
@@ -1035,7 +1035,7 @@ export interface components {
             createdAt: string;
             paused?: boolean;
             onFailure?: string;
-            jobOptions?: components["schemas"]["JobOptions"];
+            jobOptions?: components["schemas"]["JobOptionsView"];
         };
         MailboxView: {
             id: string;
@@ -1049,7 +1049,7 @@ export interface components {
             createdAt: string;
             paused?: boolean;
             onFailure?: string;
-            jobOptions?: components["schemas"]["JobOptions"];
+            jobOptions?: components["schemas"]["JobOptionsView"];
             ready: number;
             delayed: number;
             leased: number;

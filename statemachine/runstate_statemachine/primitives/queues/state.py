@@ -61,10 +61,7 @@ class Settings(Record, frozen=True):
 
 
 class JobOptions(Record, frozen=True):
-    """How a queue's workers define its tasks, for producers that lack that definition.
-
-    `keyedBy` says whether a task's key is a hash of its INPUT, is new for each SEND, or comes from the CALLER's code.
-    """
+    """How a queue's workers define its tasks, for producers that lack that definition."""
 
     keyed_by: KeyedBy
     partitioned: bool

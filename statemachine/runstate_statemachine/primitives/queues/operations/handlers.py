@@ -108,6 +108,18 @@ class ListQueues(Request, frozen=True):
     pass
 
 
+class JobOptionsView(Response, frozen=True):
+    """How a queue's workers define its tasks.
+
+    `keyedBy` says whether a task's key is a hash of its INPUT, is new for each SEND, or comes from the CALLER's code.
+    """
+
+    keyed_by: KeyedBy
+    partitioned: bool
+    ttl_ms: int | None
+    per_partition: int | None
+
+
 class MailboxSettings(Response, frozen=True):
     """A queue and its settings.
 
@@ -127,7 +139,7 @@ class MailboxSettings(Response, frozen=True):
     created_at: str
     paused: bool | UnsetType = UNSET
     on_failure: str | UnsetType = UNSET
-    job_options: JobOptions | UnsetType = UNSET
+    job_options: JobOptionsView | UnsetType = UNSET
 
 
 class MailboxView(MailboxSettings, frozen=True, kw_only=True):
@@ -457,6 +469,7 @@ def get(view: View, request: GetQueue) -> MailboxView:
 
 
 def _settings(view: View, queue: Queue) -> MailboxSettings:
+    stored = queue.job_options
     return MailboxSettings(
         id=queue.id,
         name=queue.name,
@@ -469,5 +482,5 @@ def _settings(view: View, queue: Queue) -> MailboxSettings:
         created_at=time_text(queue.created_at_ms),
         paused=queue.paused or UNSET,
         on_failure=queue.settings.on_failure,
-        job_options=queue.job_options,
+        job_options=UNSET if stored is UNSET else JobOptionsView(**msgspec.structs.asdict(stored)),
     )
