@@ -51,6 +51,8 @@ export interface Definition {
   source: string;
   /** The load of the script that has made the call. */
   scriptId: string | undefined;
+  /** That script, without what tells its loads apart: a query, or the number of a REPL's input. */
+  script: string | undefined;
   /** The job and the attempt that have made it. */
   jobId: string | undefined;
   attempt: WeakRef<object> | undefined;
@@ -61,10 +63,12 @@ export function define(fn: AnyFunction): Definition {
   const job = currentJob();
   const sites = getCallSites(8, { sourceMap: false });
   const sdk = sites[0]!.scriptName.replace(/verbs[/\\]once-keys\.js$/, ''); // its directory, or the bundle that has it
+  const site = sites.find(({ scriptName }) => !scriptName.startsWith(sdk));
   return {
     fn: new WeakRef(inner),
     source: hashArguments([Function.prototype.toString.call(inner)]),
-    scriptId: sites.find(({ scriptName }) => !scriptName.startsWith(sdk))?.scriptId,
+    scriptId: site?.scriptId,
+    script: site?.scriptName.replace(/\?.*|\d+$/, ''),
     jobId: job?.originId,
     attempt: job && new WeakRef(job),
   };

@@ -9,7 +9,8 @@ import { waiting } from '../../operations/deadlocks/waits.js';
 import { evaluating, isLate } from '../../operations/durable/other-jobs/job-waits.js';
 import { watchingOwnTimer } from '../../operations/durable/other-jobs/own-timers.js';
 import { regions } from '../../operations/durable/state/regions.js';
-import type { ExecutionSettings, JobWait } from '../../operations/durable/state/routines.js';
+import { failingJob } from '../../operations/durable/state/refusing.js';
+import type { JobWait } from '../../operations/durable/state/routines.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
 import { isReference, unescaped, unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';
@@ -24,16 +25,19 @@ import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather
 import { type Collected, gatherAsStep, isReplaying, lastCallBeforePause } from './gather-step.js';
 import { endTime } from './named-group.js';
 import { numberEqualRequests } from './job-keys.js';
-import { checkPriority, type JobSettings } from './options.js';
+import { checkPriority, type JobRequest, type JobSettings } from './options.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /**
-   * A later call with this name in the same run rejoins the jobs, instead of sending them again. They keep running after
-   * a timeout, an abort or an error in a callback. A call that still needs results also resends the jobs that an earlier
-   * call cancelled and, in a job that was retried, those that had failed.
+   * A later call with this name rejoins the jobs, instead of sending them again. In a handler, the name belongs to its job,
+   * and otherwise to the run. The jobs keep running after a timeout, an abort or an error in a callback. A call that still
+   * needs results also resends the jobs that an earlier call cancelled and, in a job that was retried, those that had failed.
    */
   name?: string | undefined;
-  /** The number of accepted results to return. By default, and with `'all'`, the call waits until every job has ended. */
+  /**
+   * The number of accepted results to return. By default, the call waits until every job has ended, and throws if one has
+   * failed. With `'all'`, it omits those instead.
+   */
   need?: number | 'all' | undefined;
   /** Decides whether a result counts. It may be async. By default, every result counts. */
   accept?: ((result: R, input: I) => unknown) | undefined;
@@ -51,7 +55,6 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
 interface Source {
   run: Run;
   name: string;
-  durable: ExecutionSettings | undefined;
   jobs: JobSettings;
   sharesEqualInputs: boolean;
   submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>, run: Run): Promise<T>;
@@ -64,7 +67,8 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     'gather',
   );
   const { name, accept, progress, priority, need: wanted = 'all' } = options;
-  if (!isList(given)) throw new ConfigError(`gather: expected an array of inputs, not ${show(given)}`);
+  if (!isList(given) || given instanceof Map)
+    throw failingJob(`gather: expected an array of inputs, not ${show(given)}`);
   if (name !== undefined) checkName(name, 'name');
   checkCallback(accept, 'accept');
   checkCallback(progress, 'progress');
@@ -78,7 +82,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   const need = wanted === 'all' ? undefined : checkCount(wanted, 'need', 1, inputs.length);
 
   const byKey = new Map<string, Member>();
-  const requests = inputs.map((input) => queue.jobs.request(queue.run.space, input));
+  const requests = inputs.map((input, index) => memberRequest(queue, input, index));
   const keys = (queue.sharesEqualInputs ? requests : numberEqualRequests(requests)).map((request, index) => {
     if (!byKey.has(request.taskKey)) byKey.set(request.taskKey, { request, indexes: [] });
     byKey.get(request.taskKey)!.indexes.push(index);
@@ -148,6 +152,16 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
         return group.id;
       }),
   });
+}
+
+/** Returns the request fields of one input. An error names that input. */
+function memberRequest(queue: Source, input: unknown, index: number): JobRequest {
+  try {
+    return queue.jobs.request(queue.run.space, input);
+  } catch (error) {
+    if (error instanceof Error) Reflect.set(error, 'message', `gather: the input at index ${index}: ${error.message}`);
+    throw error;
+  }
 }
 
 /** Warns about an unnamed call in a handler that may have made it before, and that has no history to resume from. */
@@ -319,25 +333,16 @@ class Tally {
       // A durable job would record the shortened list, and replay it after a top-up.
       const cause = await error(refused.find(([, job]) => job.cause!.exhausted) ?? refused[0]!);
       const message =
-        `gather: a budget refused ${refused.length} of ${inputs.length} inputs, and the calling job has ` +
-        `failAtCap: true. After a top-up, retry that job. The first error: ${cause.message}`;
+        `gather: a budget refused ${refused.length} of ${inputs.length} inputs, which fails the calling job. ` +
+        `After a top-up, retry that job. The first error: ${cause.message}`;
       throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
     }
-    const expectsAll = this.options.need === undefined && !this.options.accept;
-    if (first !== undefined && expectsAll && this.queue.durable) {
+    if (first !== undefined && this.options.need === undefined) {
       const cause = await error(first);
       const message =
         `gather: ${failures.length} of ${inputs.length} inputs of queue '${this.queue.name}' failed. To go on without ` +
         `them, pass need or returnExceptions. The first error: ${cause.message}`;
       throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
-    }
-    if (need === undefined && first !== undefined) {
-      const alternative = expectsAll ? ', or make the queue durable to throw instead' : '';
-      space.session.warn(
-        `gather: ${failures.length} of ${inputs.length} inputs failed and have no item in the result. ` +
-          `Pass returnExceptions: true to get one item for each input${alternative}. ` +
-          `The first error: ${taskFailed(space, first[1]).message}`,
-      );
     }
     return this.positions.map((index) => this.#accepted.get(index));
   }

@@ -1,7 +1,7 @@
 /**
- * The options of `queue` that travel with each job, so that only a producer's definition applies them.
+ * The options of `queue` that travel with each job.
  *
- * The fields of `send`, `gather` and `schedule` and the worker's warnings derive from this module.
+ * A worker also stores them with the queue. The cluster then completes or refuses the jobs of a producer without the handler.
  */
 
 import { checkCallback, checkCount, show } from '../../arguments.js';
@@ -9,8 +9,10 @@ import type { Duration } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import type { LeasedMessage, Message } from '../../operations/consuming/deliveries.js';
-import { isReference, pack, type Packed, payloadText, unescaped } from '../../operations/payloads.js';
+import { currentJob } from '../../operations/job-context.js';
+import { isReference, pack, type Packed, payloadText } from '../../operations/payloads.js';
 import type { Space } from '../../session/space.js';
+import type { BodyOf, Wire } from '../../transport/routes.js';
 import { ttlMs } from '../declarations.js';
 
 const LABEL_CHARACTERS = 120;
@@ -18,7 +20,7 @@ const PARTITION_CHARACTERS = 256;
 const PRIORITY_MAX = 1_000_000;
 const PER_PARTITION_MAX = 1_000_000;
 
-/** Declare these in each producer's definition of the queue. A worker that has one warns about jobs sent without it. */
+/** Declare `key`, `label` and `partition` in each producer's definition of the queue too. */
 export interface JobOptions<I> {
   /** Computes a job's deduplication key from its input. By default, a queue uses the whole input, and an agent none. */
   key?: ((input: I) => string) | undefined;
@@ -37,31 +39,10 @@ export interface JobOptions<I> {
   perPartition?: number | undefined;
 }
 
-interface Rule {
-  /** Returns whether an admitted job of this queue was sent without the option. */
-  isOmitted(job: Message, queue: string): boolean;
-  /** What that means for the job. */
-  effect: string;
-}
+export const JOB_OPTIONS = ['key', 'label', 'ttl', 'partition', 'perPartition'] as const;
 
-const RULES: Record<keyof JobOptions<never>, Rule> = {
-  key: { isOmitted: hasDefaultKey, effect: 'that function does not decide whether it is a duplicate' },
-  label: {
-    isOmitted: ({ omitted = [] }) => omitted.includes('label'),
-    effect: 'events and the console show its input',
-  },
-  ttl: {
-    isOmitted: ({ omitted = [] }) => omitted.includes('ttl'),
-    effect: 'its key and its result do not expire',
-  },
-  partition: { isOmitted: (job) => job.partition === undefined, effect: 'it belongs to no partition' },
-  perPartition: {
-    isOmitted: (job) => job.partition !== undefined && job.perPartition === undefined,
-    effect: "its partition's limit does not hold it back",
-  },
-};
-
-export const JOB_OPTIONS = Object.keys(RULES) as (keyof typeof RULES)[];
+/** Where the key of a job comes from. */
+type KeyedBy = Wire<'JobOptionsView'>['keyedBy'];
 
 /** The request fields of one job that depend on its input, except its key. */
 interface JobContent {
@@ -69,6 +50,7 @@ interface JobContent {
   label: string | undefined;
   partition: string | undefined;
   perPartition: number | undefined;
+  keyedBy: KeyedBy | undefined;
 }
 
 export interface JobRequest extends JobContent {
@@ -81,11 +63,13 @@ export interface JobRequest extends JobContent {
 export class JobSettings {
   /** The request field of a job or a schedule. For `gather`, the group has it. */
   readonly ttlMs: number | undefined;
+  /** Unless a `send` names the key. */
+  readonly keyedBy: KeyedBy;
   readonly #queue: string;
+  readonly #hasHandler: boolean;
   readonly #options: JobOptions<unknown>;
-  readonly #declared: typeof JOB_OPTIONS;
 
-  constructor(queue: string, options: JobOptions<never>) {
+  constructor(queue: string, options: JobOptions<never>, definition: { isAgent: boolean; hasHandler: boolean }) {
     for (const name of ['key', 'label', 'partition'] as const) checkCallback(options[name], name);
     if (options.perPartition !== undefined) {
       checkCount(options.perPartition, 'perPartition', 1, PER_PARTITION_MAX);
@@ -94,14 +78,17 @@ export class JobSettings {
       }
     }
     this.ttlMs = ttlMs(options.ttl);
+    if (options.key !== undefined) this.keyedBy = 'CALLER';
+    else this.keyedBy = definition.isAgent && this.ttlMs === undefined ? 'SEND' : 'INPUT';
     this.#queue = queue;
-    this.#declared = JOB_OPTIONS.filter((name) => options[name] !== undefined);
-    this.#options = Object.fromEntries(this.#declared.map((name) => [name, options[name]]));
+    this.#hasHandler = definition.hasHandler;
+    this.#options = Object.fromEntries(JOB_OPTIONS.map((name) => [name, options[name]]));
   }
 
-  /** Whether it has an option that deduplicates jobs by their inputs. */
-  get hasKeyOrTtl(): boolean {
-    return this.#options.key !== undefined || this.ttlMs !== undefined;
+  /** Returns the body of the request that stores them. */
+  toWire(): BodyOf<'PUT /mailboxes/{mailboxId}/job-options'> {
+    const { partition, perPartition } = this.#options;
+    return { keyedBy: this.keyedBy, partitioned: partition !== undefined, ttlMs: this.ttlMs, perPartition };
   }
 
   /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
@@ -110,38 +97,45 @@ export class JobSettings {
     const packed = pack(space, given, 'input');
     if (sendKey !== undefined) {
       const inputHash = hashArguments([packed.data]);
-      return { taskKey: `${this.#queue}:${sendKey}`, inputHash, ...this.#content(given, packed) };
+      return { taskKey: `${this.#queue}:${sendKey}`, inputHash, ...this.#content(given, packed, 'CALLER') };
     }
     const id = key ? checkKey(key(given)) : hashArguments([packed.data]);
-    return { taskKey: `${this.#queue}:${id}`, ...this.#content(given, packed) };
+    return { taskKey: `${this.#queue}:${id}`, ...this.#content(given, packed, this.keyedBy) };
   }
 
   /** Returns the fields of a schedule's jobs. Without an input, the schedule's name is their partition. */
   scheduled(space: Space, name: string, given: unknown): Partial<JobContent> & { ttlMs: number | undefined } {
     const [{ partition, perPartition }, { ttlMs }] = [this.#options, this];
-    if (given === undefined) return { partition: partition && name, perPartition, ttlMs };
-    return { ...this.#content(given, pack(space, given, 'input')), ttlMs };
+    if (given === undefined)
+      return { partition: partition && name, perPartition, ttlMs, keyedBy: this.#asking('CALLER') };
+    return { ...this.#content(given, pack(space, given, 'input'), 'CALLER'), ttlMs };
   }
 
-  /** Warns about each declared option that a job's producer omitted, and keeps what `label` should hide out of the log. */
+  /** Warns if a job's producer has omitted `label`, and keeps what that should hide out of the log. */
   checkAdmitted(delivery: LeasedMessage): void {
-    const [queue, { space, message }] = [this.#queue, delivery];
-    if (this.#options.label && mayPreviewInput(message)) delivery.label = undefined;
-    for (const name of this.#declared.filter((each) => RULES[each].isOmitted(message, queue))) {
-      space.session.warnOnce(
-        `job ${message.taskId} of queue '${queue}' was sent without ${name}, so ${RULES[name].effect}. ` +
-          `Producers apply this option: declare the same ${name} in each of them.`,
-        `omitted ${name} ${queue}`,
-      );
-    }
+    const { space, message } = delivery;
+    if (!this.#options.label) return;
+    if (mayPreviewInput(message)) delivery.label = undefined;
+    if (!message.omitted?.includes('label')) return;
+    space.session.warnOnce(
+      `job ${message.taskId} of queue '${this.#queue}' was sent without label, so events and the console show its ` +
+        'input. Declare the same label in each producer.',
+      `omitted label ${this.#queue}`,
+    );
   }
 
-  #content(given: unknown, { data, sent }: Packed): JobContent {
+  /** Returns the request field that applies the workers' options. A definition with a handler has its own. */
+  #asking(keyedBy: KeyedBy): KeyedBy | undefined {
+    return this.#hasHandler || currentJob()?.origin.keysSendsByInput ? undefined : keyedBy;
+  }
+
+  #content(given: unknown, { data, sent }: Packed, keyedBy: KeyedBy): JobContent {
     const { label, partition, perPartition } = this.#options;
     const preview = isReference(sent) ? checkLabel(payloadText(data, 'input')) : undefined; // the cluster cannot derive it
     return {
       partition: partition && checkPartition(partition(given)),
       perPartition,
+      keyedBy: this.#asking(keyedBy),
       input: sent,
       label: label ? checkLabel(label(given)) : preview,
     };
@@ -151,12 +145,6 @@ export class JobSettings {
 /** Returns whether a job's label may be derived from its input. The SDK derives that of a stored input. */
 function mayPreviewInput({ omitted = [], payload }: Message): boolean {
   return omitted.includes('label') || isReference(payload);
-}
-
-function hasDefaultKey({ taskKey = '', payload }: Message, queue: string): boolean {
-  const inputKey = /^(.*:[0-9a-f]{32})(-[0-9a-f]+)?$/.exec(taskKey)?.[1]; // `job-keys` adds the suffix
-  if (inputKey === undefined || isReference(payload)) return false;
-  return inputKey === `${queue}:${hashArguments([unescaped(payload)])}`;
 }
 
 export function checkPriority(priority: number | undefined): void {

@@ -94,8 +94,8 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    */
   outageGrace?: Duration | undefined;
   /**
-   * Whether an attempt fails if its handler returns after it has caught the refusal of a spent budget. By default, it
-   * succeeds and the worker warns once. The recorded calls of a durable job end the attempt regardless.
+   * Whether an attempt fails if its handler returns after it has caught the refusal of a spent budget. Defaults to
+   * true. The recorded calls of a durable job end the attempt regardless.
    */
   failAtCap?: boolean | undefined;
   /**
@@ -124,8 +124,8 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    */
   keepHistory?: Duration | undefined;
   /**
-   * The names of the tools that need not be steps, because they may run again at each replay. The worker warns about any
-   * other. In a name, `*` matches any text.
+   * The names of the tools that need not be steps, because they may run again at each replay. Any other fails a job that
+   * would wait after it. In a name, `*` matches any text.
    */
   repeatableTools?: readonly string[] | undefined;
   /**
@@ -139,8 +139,9 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
 /** The options of `agent` that apply to a failure hook, and `undo`. */
 export interface HookOptions extends Omit<AgentOptions, (typeof REFUSED_OPTIONS)[number]> {
   /**
-   * Whether the hook undoes the job's steps. It then gets them. A retry of the job is refused until the hook has
-   * succeeded, and then starts from the first step, with new keys.
+   * Whether the hook undoes the job's steps. A durable queue requires it. With `true`, the hook gets those steps. A retry
+   * of the job is refused until the hook has succeeded, and then starts from the first step, with new keys and without the
+   * job's `once` results and named gathers.
    */
   undo?: boolean | undefined;
 }
@@ -154,8 +155,6 @@ export interface AgentOptions<I = unknown, R = unknown> extends Omit<QueueOption
   attempts?: number | undefined;
   /** The number of jobs that each worker process runs at once. Defaults to 10. */
   concurrency?: number | undefined;
-  /** Whether an attempt fails if its handler returns after it has caught a spent budget's refusal. Defaults to true. */
-  failAtCap?: boolean | undefined;
   /**
    * How long a job may only wait for other jobs before it frees its worker. When they end, its handler and its unfinished
    * steps start again. Defaults to 10 seconds. With `null`, it keeps its worker.
@@ -199,7 +198,8 @@ export interface Queue<I = unknown, R = unknown> {
    *
    * @param input Any JSON. Over 64 KiB, it needs a payload store.
    * @throws ConflictError The job with this `key` has another input. Or `key` is omitted in an active run that has a key,
-   *   where the agent's job for an equal input has succeeded or was cancelled.
+   *   where the agent's job for an equal input has succeeded or was cancelled. Or this definition has no handler, and
+   *   lacks the verb, the `key` or the `partition` of the queue's workers.
    */
   send(input: I, options?: SendOptions): Promise<Job<R>>;
 
@@ -209,10 +209,9 @@ export interface Queue<I = unknown, R = unknown> {
    * Each call uses its own child run, so it does not reuse the results of earlier calls, unless it has their `name`.
    * In a handler, the call ends with the attempt. In a durable job, it is a step, and has a name by default.
    *
-   * @returns The accepted results in input order. Failed jobs and rejected results are omitted. A durable queue omits them
-   *   only with `need` or `accept`.
-   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`, or this queue is durable
-   *   and a job has failed. In a job with `failAtCap: true`, also instead of omitting a job that a budget has refused.
+   * @returns The accepted results in input order. With `need` or `accept`, the array can be shorter than `inputs`.
+   * @throws TaskFailedError A job has failed and `need` is omitted, or too many failed or were rejected to reach it. In a
+   *   job, also instead of omitting one that a budget has refused, unless it has `failAtCap: false`.
    * @throws TimeoutError There were not enough results within `timeout`.
    * @throws ConflictError An earlier call with this `name` had another queue, other inputs or another `need`.
    */
@@ -259,7 +258,11 @@ export interface Queue<I = unknown, R = unknown> {
   /** Returns an error for each failed job of this queue in the current run and its child runs, unless it was retried. */
   failed(options?: FailedOptions): Promise<TaskFailedError<I, R>[]>;
 
-  /** Retries the jobs that `failed` lists, and returns how many were retried. Jobs of ended runs are skipped. */
+  /**
+   * Retries the jobs that `failed` lists, and returns how many were retried. Jobs of ended runs are skipped.
+   *
+   * It leaves out the jobs whose failure a lead has received, and tells the client's logger their number.
+   */
   retryFailed(options?: RetryFailedOptions): Promise<number>;
 
   /**
@@ -291,7 +294,7 @@ export class QueueDefinition {
   readonly jobs: JobSettings;
   readonly concurrency: number;
   readonly leaseSeconds: number | undefined;
-  readonly failAtCap: boolean | undefined;
+  readonly failAtCap: boolean;
   /** `undefined` unless the queue is durable. */
   readonly durable: ExecutionSettings | undefined;
   /** The definition of its failure hook. */
@@ -319,7 +322,7 @@ export class QueueDefinition {
     this.#attempts = options.attempts == null ? undefined : checkAttempts(options.attempts);
     this.requirements = new Requirements(options);
     this.retries = new RetryPolicy(options);
-    this.jobs = new JobSettings(name, options);
+    this.jobs = new JobSettings(name, options, { isAgent: this.#isAgent, hasHandler: handler !== undefined });
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
     this.#outageGraceMs = outageGraceMs(options.outageGrace);
@@ -328,8 +331,8 @@ export class QueueDefinition {
         'outageGrace: a job must stop before another worker can get its slots; omit outageGrace or slots',
       );
     }
-    this.failAtCap = options.failAtCap;
-    if (this.failAtCap !== undefined && typeof this.failAtCap !== 'boolean') {
+    this.failAtCap = options.failAtCap ?? true;
+    if (typeof this.failAtCap !== 'boolean') {
       throw new ConfigError(`failAtCap: must be true or false, not ${show(this.failAtCap)}`);
     }
     this.durable = durableSettings(options);
@@ -368,7 +371,14 @@ export class QueueDefinition {
 
   /** Whether the input decides the key of a job that the caller sends now. */
   get sharesEqualInputs(): boolean {
-    return !this.#isAgent || this.jobs.hasKeyOrTtl || (currentJob()?.origin.keysSendsByInput ?? false);
+    return this.jobs.keyedBy !== 'SEND' || (currentJob()?.origin.keysSendsByInput ?? false);
+  }
+
+  /** Stores a worker's options with the queue. */
+  async storeOptions(mailboxId: string, signal: AbortSignal): Promise<void> {
+    if (this.hookOf) return;
+    const body = this.jobs.toWire();
+    await this.run.space.call('PUT /mailboxes/{mailboxId}/job-options', { params: { mailboxId }, body, signal });
   }
 
   /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */
@@ -453,8 +463,8 @@ export class QueueDefinition {
       });
     const send = async (address: Address, run: Run, stepId: string | undefined): Promise<Sent> => {
       await writePrepared(space, request.input, signal);
-      // A resent request may find that its job has ended.
-      const needsId = this.jobs.ttlMs !== undefined || (await run.info()).key !== undefined;
+      // A resent request may find that its job has ended, and the queue may have a TTL that this definition lacks.
+      const needsId = (this.jobs.ttlMs ?? request.keyedBy) !== undefined || (await run.info()).key !== undefined;
       const submitAs = submit.bind(undefined, address, needsId ? (stepId ?? randomUUID()) : undefined);
       const job = await (choice?.submit(submitAs, run, stepId, signal) ?? submitAs(request.taskKey));
       hadFailed = job.state === 'FAILED' && !job.created;
@@ -481,12 +491,11 @@ function withAgentDefaults(given: AgentOptions<never, never> & { durable?: unkno
   if (given.durable !== undefined) {
     throw new ConfigError('durable: an agent is always durable; omit this option, or use `runstate.queue`');
   }
-  const { concurrency, failAtCap, pauseAfter = AGENT_PAUSE_AFTER } = checkOptions(given, SHARED_OPTIONS, 'agent');
+  const { concurrency, pauseAfter = AGENT_PAUSE_AFTER } = checkOptions(given, SHARED_OPTIONS, 'agent');
   return {
     ...given,
     durable: true,
     concurrency: concurrency ?? AGENT_CONCURRENCY,
-    failAtCap: failAtCap ?? true,
     pauseAfter: pauseAfter ?? undefined,
   };
 }

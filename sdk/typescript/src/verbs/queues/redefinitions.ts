@@ -3,12 +3,15 @@
 import { isDeepStrictEqual } from 'node:util';
 import { isList, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
-import { type AnyFunction, unwrap } from '../../operations/call-tracking.js';
+import { failingJob } from '../../operations/durable/state/refusing.js';
 import type { Session } from '../../session/session.js';
 import type { Address } from '../jobs.js';
+import { define, type Definition } from '../once-keys.js';
 import { definitionOf, type Queue, type QueueDefinition } from './queue.js';
 
 const withHandlers = new WeakMap<Session, QueueDefinition[]>();
+/** Where each handler was defined, until a worker that serves it has stopped. */
+const origins = new WeakMap<QueueDefinition, Definition>();
 const running = new Set<ServedQueue>();
 
 /** What the workers of every copy of this module poll. Other releases read this map too, so keep its form. */
@@ -22,7 +25,7 @@ function registered(session: Session): QueueDefinition[] {
   return withHandlers.get(session) ?? [];
 }
 
-/** Makes a queue's handler, if it has one, replace that of an earlier definition. Returns the queue. */
+/** Makes a queue's handler, if it has one, known to `serve`, and returns the queue. Throws `ConfigError` for a second one. */
 export function register(queue: Queue): Queue {
   const definition = definitionOf(queue)!;
   const { run, name, handler } = definition;
@@ -30,27 +33,28 @@ export function register(queue: Queue): Queue {
   const { session } = run.space;
   const isSame = (other: QueueDefinition): boolean => other.run === run && other.name === name;
   const replaced = registered(session).find(isSame);
-  withHandlers.set(session, [...registered(session).filter((other) => other !== replaced), definition]);
-  if (replaced === undefined) return queue;
-
-  const workers = [...running].filter(({ current }) => isSame(current));
-  const warnings = workers.flatMap((worker) => worker.redefine(definition) ?? []);
-  // Before a worker runs, even an equal function is more likely a mistake, such as one name for the queues of a loop.
-  const isReload = workers.length > 0 && isVersionOf(replaced.handler!, handler);
-  if (warnings.length === 0 && !isReload && replaced.handler !== handler) {
-    warnings.push(
-      'with another handler, which replaces the earlier one unless serve is given that in queues. ' +
-        'If these are two queues, give each its own name.',
+  const earlier = replaced && origins.get(replaced);
+  const origin = define(handler);
+  if (earlier && replaced.handler !== handler && !isReload(earlier, origin)) {
+    throw failingJob(
+      `queue '${name}' already has a handler, whose jobs this one would take. Give each handler its own queue name.`,
     );
   }
-  for (const warning of warnings) session.warnOnce(`queue '${name}' was defined again ${warning}`);
+  if (!definition.hookOf) origins.set(definition, origin); // a hook follows the definition of its queue
+  withHandlers.set(session, [...registered(session).filter((other) => other !== replaced), definition]);
+  for (const worker of [...running].filter(({ current }) => isSame(current))) {
+    const warning = worker.redefine(definition);
+    if (warning !== undefined) session.warnOnce(`queue '${name}' was defined again ${warning}`);
+  }
   return queue;
 }
 
-/** Returns whether a handler looks like an earlier one that was evaluated again, with or without an edit. */
-function isVersionOf(earlier: AnyFunction, later: AnyFunction): boolean {
-  const [a, b] = [unwrap(earlier), unwrap(later)];
-  return a.name === b.name && (a.name !== '' || String(a) === String(b));
+/** Returns whether a definition comes from an earlier one's script that was evaluated again, with or without an edit. */
+function isReload(earlier: Definition, later: Definition): boolean {
+  const isDevelopment = process.env.NODE_ENV === 'development'; // whose server can run a script again without loading it
+  const isSameSource = earlier.source === later.source; // a bundler can copy a module into several scripts
+  if (earlier.scriptId === later.scriptId) return isDevelopment && isSameSource;
+  return isDevelopment || isSameSource || earlier.script === later.script;
 }
 
 /** One queue of a running worker. */
@@ -78,6 +82,7 @@ export class ServedQueue {
       await work();
     } finally {
       running.delete(this);
+      origins.delete(this.current); // another handler may follow, as in the next test of a suite
       polled.delete(this);
     }
   }

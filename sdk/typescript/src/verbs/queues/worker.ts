@@ -16,7 +16,7 @@ import type { Address } from '../jobs.js';
 import type { Run } from '../runs.js';
 import { Attempt } from './attempt.js';
 import { JobRuns } from './job-runs.js';
-import type { Queue } from './queue.js';
+import type { Queue, QueueDefinition } from './queue.js';
 import { chooseQueues, ServedQueue } from './redefinitions.js';
 
 export interface ServeOptions {
@@ -110,6 +110,7 @@ function serveQueue(
   let address: Address; // as of the last poll
   let hooksRun: Run | undefined; // which the worker of a hook polls instead of its own
   let hasCheckedLimits = false;
+  let stored: QueueDefinition | undefined; // whose options the queue has got
   settings.served?.set(worker, undefined);
   const consumer = new Consumer(run.space, {
     ...settings,
@@ -126,6 +127,9 @@ function serveQueue(
         await queue.declareDefaults(run.space, signal);
         worker.notePoll(address);
         const { mailboxId } = address;
+        const { current } = worker;
+        if (current !== stored) await current.storeOptions(mailboxId, signal);
+        stored = current;
         const scopeId = hooksRun ? (await hooksRun.join(signal)).id : address.scopeId;
         settings.served?.set(worker, mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };

@@ -250,10 +250,10 @@ export class History {
     return records.slice(records.findLastIndex(isStart) + 1).filter(({ kind, failed }) => kind === 'model' || failed);
   }
 
-  /** Returns a routine's last model call if a retry can cure its failure, and no step or wait has followed it. */
+  /** Returns a routine's last model call if it has failed, and no step or wait has followed it. */
   unhandledFailure(routine: number): HistoryRecord | undefined {
     const last = this.tail(routine).findLast(({ kind }) => kind === 'model');
-    return last?.failed && isCurable(last.body) ? last : undefined;
+    return last?.failed && !isAbortedOnPurpose(last.body) ? last : undefined;
   }
 
   /** Returns a routine's last model call that a retry can cure, unless its client has sent the request again. */
