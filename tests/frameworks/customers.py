@@ -110,7 +110,7 @@ def serve_customers(worker, provider, client, stages):
 
 def _send(customer):
     with runstate.use(runstate.child("ticket", tags={"customer": customer})):
-        return runstate.queue("clerks").send(f"Refund the last order of {customer}.")
+        return runstate.agent("clerks").send(f"Refund the last order of {customer}.")
 
 
 def _approve(worker, jobs):

@@ -24,13 +24,13 @@ from tests.sdk.streams.chat import page_of
 
 PYTHON_WORKER = """
 clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m")
-plain = runstate.queue("plain", handle, fail_at_cap=True, attempts=1, lease="10m")
+plain = runstate.queue("plain", handle, attempts=1, lease="10m")
 leads = runstate.agent("leads", lambda tickets: clerks.gather(tickets), pause_after=0, lease="10m")
 runstate.serve(queues=[clerks, plain, leads], check_replay=True)
 """
 NODE_WORKER = """
 const clerks = runstate.agent('clerks', runAgent, { attempts: 2, backoff: 0, lease: '10m' });
-const plain = runstate.queue('plain', runAgent, { failAtCap: true, attempts: 1, lease: '10m' });
+const plain = runstate.queue('plain', runAgent, { attempts: 1, lease: '10m' });
 const leads = runstate.agent('leads', (tickets: string[]) => clerks.gather(tickets), { pauseAfter: 0, lease: '10m' });
 await runstate.serve({ queues: [clerks, plain, leads], checkReplay: true });
 """
@@ -89,9 +89,9 @@ def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, star
     outcome = "refunded" if title == "AI SDK" else "refunded 12"
     serving = NODE_WORKER if title in NODE_PACKAGES else PYTHON_WORKER
     command = write_worker(title, recipe_of(title) + serving, tmp_path)
-    clerks = runstate.queue("clerks")
+    clerks = runstate.agent("clerks")
     provider.configure(**first)
-    lead = runstate.queue("leads").send(["Refund order 17 for Acme.", "Refund order 17 for Globex."])
+    lead = runstate.agent("leads").send(["Refund order 17 for Acme.", "Refund order 17 for Globex."])
     victim = start_worker("victim", command)
     eventually(lambda: provider.requests or not victim.alive, what=victim.log_tail)
     assert victim.alive, victim.output()
@@ -141,7 +141,7 @@ def test_a_malformed_tool_call_is_returned_to_the_model(title, start_worker, pro
             continue
         pending[:] = [call]
         before = len(provider.requests)
-        job = runstate.queue("clerks").send(f"Refund order 17, with a {mistake}.")
+        job = runstate.agent("clerks").send(f"Refund order 17, with a {mistake}.")
         eventually(lambda job=job: job.questions() or job.status().state == "succeeded", what=worker.log_tail)
         for question in job.questions():  # some frameworks do not check the types
             question.answer(True)
@@ -155,9 +155,9 @@ def test_the_error_of_a_tool_reaches_its_job(title, start_worker, provider, tmp_
     recipe = recipe_of(title).replace("{ Meter }", "{ Meter, RetryLater }").replace("step(refund,", "step(fail,")
     start_worker("worker", write_worker(title, recipe + FAILING_TOOL + NODE_WORKER, tmp_path))
     # The plain queue has one attempt, so its job runs again only if the error is not wrapped.
-    for queue, order in (("plain", "17"), ("clerks", "18")):
+    for queue, order in ((runstate.queue("plain"), "17"), (runstate.agent("clerks"), "18")):
         provider.configure(tool_arguments={"order": order, "amount": 12})
-        assert runstate.queue(queue).send(f"Refund order {order}.").result(HANG_SECONDS) == "refunded"
+        assert queue.send(f"Refund order {order}.").result(HANG_SECONDS) == "refunded"
 
 
 def whole_application(folder, old="", new=""):
@@ -178,7 +178,7 @@ def approve_after_a_pause(job, worker):
 def test_a_whole_application_in_one_step_survives_an_approval(start_worker, provider, memory, tmp_path):
     provider.configure(text="A red kettle.")
     worker = start_worker("worker", whole_application(tmp_path))
-    job = runstate.queue("errands").send("Find a kettle.")
+    job = runstate.agent("errands").send("Find a kettle.")
     approve_after_a_pause(job, worker)
     assert job.result(HANG_SECONDS) == "A red kettle."
     assert (page_of(job.stream()), len(provider.requests)) == (["A red kettle."], 1)
@@ -187,13 +187,13 @@ def test_a_whole_application_in_one_step_survives_an_approval(start_worker, prov
 
     spend_the_rest("openai")
     with pytest.raises(runstate.TaskFailedError, match="budget 'openai' has 0"):
-        runstate.queue("errands").send("Find a teapot.").result(HANG_SECONDS)
+        runstate.agent("errands").send("Find a teapot.").result(HANG_SECONDS)
     assert len(provider.requests) == 1
 
 
 def test_a_whole_application_outside_a_step_diverges_after_an_approval(start_worker, tmp_path):
     worker = start_worker("worker", whole_application(tmp_path, "@runstate.step\n"))
-    job = runstate.queue("errands").send("Find a kettle.")
+    job = runstate.agent("errands").send("Find a kettle.")
     approve_after_a_pause(job, worker)
     with pytest.raises(runstate.TaskFailedError, match="DivergedError"):
         job.result(HANG_SECONDS)
@@ -207,7 +207,7 @@ def test_a_whole_application_starts_over_after_a_kill_unless_it_is_guarded(
     provider.enqueue()
     provider.enqueue(delay_seconds=3600)
     victim = start_worker("victim", command)
-    job = runstate.queue("errands").send("Order a kettle.")
+    job = runstate.agent("errands").send("Order a kettle.")
     eventually(lambda: len(provider.requests) == 2, what=victim.log_tail)
     victim.kill()
 

@@ -132,7 +132,7 @@ def test_a_bundled_langchain_that_the_sdk_cannot_reach_is_reported(project, star
     worker = start_worker("worker", [NODE, bundle(project, "--external:runstate-cluster-sdk")])
     provider.released = 1
     with runstate.use(runstate.child("ticket", tags={"customer": "Acme"})):
-        job = runstate.queue("clerks").send("Refund the last order of Acme.")
+        job = runstate.agent("clerks").send("Refund the last order of Acme.")
     eventually(job.questions, what=worker.log_tail)
     assert "the SDK cannot reach the copy of @langchain/core" in worker.output()
 

@@ -52,7 +52,7 @@ MASTRA_WORKER = "await runstate.serve({ queues: [runstate.agent('clerks', runAge
 def ask_as(customer, worker):
     """Return the final status of a customer's job, and its bill."""
     with runstate.use(request := runstate.child("ticket", key=customer)):
-        job = runstate.queue("clerks").send(f"Refund the last order of {customer}.")
+        job = runstate.agent("clerks").send(f"Refund the last order of {customer}.")
     eventually(lambda: not worker.alive or job.status().state in ("succeeded", "failed"), what=worker.log_tail)
     assert worker.alive, worker.output()
     return job.status(), request.spent("openai")

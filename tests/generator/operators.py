@@ -81,7 +81,7 @@ class Operator:
         self._run = client.child("request", key=trace.name, tags={"request": trace.name})
         task = {"request": trace.name, "agent": trace.program} | ({"value": trace.name} if trace.style.is_tree else {})
         with runstate.use(self._run):
-            job = self._client.queue(queue_of(trace.program), label=label_of).send(task)
+            job = self._client.agent(queue_of(trace.program), label=label_of).send(task, key=trace.name)
         # After an import, a job does not list the questions of the sub-agents that it has sent or called.
         source = "queues" if is_moved else self._rng.choice(["job", "queues", "links"])
         self._answerer = Answerer(trace, self._rng, self._client, self._run, job, self.events, source)

@@ -134,6 +134,7 @@ class Scene(ExitStack):
         self.edited, self._approved = set(), set()
         self._request_options = REQUEST_OPTIONS.get(row.program, {}) | request_options
         self.durable_queues = DURABLE_QUEUES.get(row.program, [])
+        self._is_agent = bool(self.durable_queues) and "durable" not in self._request_options
         self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else PROGRESS_POLL_SECONDS
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()
@@ -151,7 +152,7 @@ class Scene(ExitStack):
         self.server = server
         self.rs = client
         self.rs.setup(budgets={"per-customer": {"limit": "100", "by": "customer"}})
-        self.requests = self.rs.queue("requests")
+        self.requests = (self.rs.agent if self._is_agent else self.rs.queue)("requests")
         self.enter_context(self.provider)
         self.enter_context(self._worker)
         self.callback(self.provider.release)
@@ -162,7 +163,7 @@ class Scene(ExitStack):
         server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": url or self.server.url}
         settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
         settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
-        settings |= {"is_agent": bool(self.durable_queues) and "durable" not in self._request_options}
+        settings |= {"is_agent": self._is_agent}
         settings |= {"request_options": self._request_options | ({"version": version} if version else {})}
         settings |= {"shutdown_timeout": shutdown_timeout, "check_replay": check_replay}
         settings |= {"emits": self.row.program != "tool"}  # its job must be able to end without the cluster

@@ -172,7 +172,7 @@ class Lead(NodeRun):
             "name": f"{self.job.request}-{self.tag}" if node["is_named"] else None,
             "progress": (lambda done, total: None) if node.get("has_progress") else None,
         }
-        if node["need"] or node["needs_all"]:
+        if node["need"] or node["needs_all"] or node["accept"]:
             options["need"] = node["need"] or "all"
         try:
             items = await self.mode.verb(self.queue(self.children[0]), "gather", tasks, **options)

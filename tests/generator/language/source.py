@@ -307,7 +307,7 @@ class _Node:
         options = self.options
         judge = {"plain": "accept_all_but", "step": "judge_in_step_all_but"}.get(options["accept"])
         keywords = _keywords(
-            need=options["need"] or (options["needs_all"] and '"all"'),
+            need=options["need"] or (bool(options["needs_all"] or judge) and '"all"'),
             accept=judge and f"{judge}({', '.join(options['rejected'])})",
             timeout=options["seconds"],
             return_exceptions=options["returns_errors"],

@@ -19,6 +19,8 @@ STUCK = {"replay_timeout": 0.5}  # for programs whose replay gets stuck
 
 
 def define(client, name, handler, *, agent=False, **options):
+    """Define a durable queue. As at a deploy, it replaces an earlier definition."""
+    client._space.session.served.pop((client._run, name), None)
     options = {"backoff": 0, **PATIENT, **options}
     if agent:
         return client.agent(name, handler, **options)

@@ -76,27 +76,19 @@ def test_warns_if_the_ttl_deletes_a_kept_history(client, name, caplog, ttl, keep
 # ---------------------------------------------------------------------- gather
 
 
-def test_a_failed_input_fails_the_gather_of_a_durable_queue(client, name):
-    queue = client.queue(name, invert, durable=True)
-    with serving(client), pytest.raises(TaskFailedError, match=r"1 of 3 inputs failed.*no such topic") as failure:
-        queue.gather([3, 0, 4])
-    assert failure.value.__cause__.input == 0
-
-
 @pytest.mark.parametrize(
-    ("options", "length"),
-    [({"need": "all"}, 1), ({"need": 1}, 1), ({"accept": lambda *_: True}, 1), ({"return_exceptions": True}, 2)],
+    ("options", "length"), [({"need": "all"}, 1), ({"need": 1}, 1), ({"return_exceptions": True}, 2)]
 )
 def test_a_caller_can_go_on_without_a_failed_input(client, name, caplog, options, length):
     queue = client.agent(name, invert)
     with serving(client):
         results = queue.gather([3, 0], **options)
     assert (results[0], len(results)) == (4, length)
-    assert "to raise instead" not in caplog.text
+    assert "gather" not in caplog.text
 
 
 def test_a_failed_sub_agent_fails_its_lead_at_once_and_a_retry_reopens_it(scene, agents):
-    readers = scene.client.agent(agents.queue.name)
+    readers = scene.client.queue(agents.queue.name)
     agents.failing.add("buggy")
     assert "a bug" in scene.run(lambda: readers.agather(["good", "buggy"]))
     assert scene.job.status().attempt == 1
@@ -106,16 +98,16 @@ def test_a_failed_sub_agent_fails_its_lead_at_once_and_a_retry_reopens_it(scene,
     assert sorted(agents.started) == ["buggy", "buggy", "good"]
 
 
-def test_a_recorded_gather_keeps_its_result_when_its_queue_becomes_an_agent(scene, caplog):
-    queues = [scene.client.queue(f"{scene.name} readers", invert)]
+def test_a_gather_that_has_omitted_a_failure_keeps_its_recorded_result(scene):
+    readers = scene.client.queue(f"{scene.name} readers", invert)
+    options = {"need": "all"}
 
     async def lead():
-        return [await queues[-1].agather([3, 0]), await runstate.areceive("ok")]
+        return [await readers.agather([3, 0], **options), await runstate.areceive("ok")]
 
     scene.start(lead)
     scene.pause()
-    assert "make the queue durable to raise instead" in caplog.text
-    queues.append(scene.client.agent(f"{scene.name} readers", invert))
+    options.clear()
     scene.job.send("ok", True)
     assert scene.finish() == [[4], True]
 

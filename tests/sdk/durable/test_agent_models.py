@@ -55,10 +55,15 @@ async def act():
 
 @pytest.mark.parametrize(
     "failure",
-    [status(503), status(408), refuse_connection, lambda _: stream_of(httpx2.ReadError("")), lambda _: stream_of()],
-    ids=["503", "408", "no connection", "broken stream", "early end"],
+    [
+        *map(status, [503, 408, 400]),
+        refuse_connection,
+        lambda _: stream_of(httpx2.ReadError("")),
+        lambda _: stream_of(),
+    ],
+    ids=["503", "408", "400", "no connection", "broken stream", "early end"],
 )
-def test_a_hidden_outage_is_retried(world, caplog, failure):
+def test_a_hidden_failure_is_retried(world, caplog, failure):
     world.connect(in_turn(failure, answer), rpm=100)
     assert world.run(reading_quietly(world)) == "Hi"
     assert "its handler returned although its last call of model 'gpt-4o' had failed" in caplog.text
@@ -74,15 +79,14 @@ def test_a_step_does_not_record_the_answer_of_a_hidden_outage(world):
     assert world.run(program, attempts=1) == "Hi"
 
 
-@pytest.mark.parametrize(
-    ("code", "handling", "result"), [(503, "fallback", "Hi"), (503, "step", None), (400, "nothing", "")]
-)
-def test_a_handled_or_permanent_error_fails_no_attempt(world, caplog, code, handling, result):
+@pytest.mark.parametrize("code", [503, 400])
+@pytest.mark.parametrize(("handling", "result"), [("fallback", "Hi"), ("step", None)])
+def test_a_handled_error_fails_no_attempt(world, caplog, code, handling, result):
     read = reading_quietly(world)
 
     async def program():
-        text = await read()
-        return text if handling == "nothing" else await (read() if handling == "fallback" else act())
+        await read()
+        return await (read() if handling == "fallback" else act())
 
     world.connect(in_turn(status(code), answer), rpm=100)
     assert world.run(program, attempts=1) == result

@@ -130,7 +130,7 @@ def define_researchers(scene, **split):
 def test_a_lead_that_fails_at_a_cap_has_all_results_after_a_top_up(scene, durable, retries_all, split):
     researchers = define_researchers(scene, **split)
     lead = scene.client.queue(
-        scene.name, lambda topics: researchers.gather(topics), durable=durable, attempts=1, fail_at_cap=True
+        scene.name, lambda topics: researchers.gather(topics, need="all"), durable=durable, attempts=1
     )
     job = lead.send(TOPICS)
     with serving(scene.client):
@@ -145,7 +145,7 @@ def test_a_lead_that_fails_at_a_cap_has_all_results_after_a_top_up(scene, durabl
 
 @pytest.mark.parametrize(
     ("fail_at_cap", "options", "length"),
-    [(None, {}, 1), (True, {"need": 1}, 1), (True, {"return_exceptions": True}, 3)],
+    [(False, {"need": "all"}, 1), (True, {"need": 1}, 1), (True, {"return_exceptions": True}, 3)],
 )
 def test_a_lead_can_choose_to_go_on_without_refused_members(scene, fail_at_cap, options, length):
     async def lead():
@@ -157,7 +157,7 @@ def test_a_lead_can_choose_to_go_on_without_refused_members(scene, fail_at_cap, 
 
 def test_a_lead_that_fails_at_a_cap_omits_other_failures(scene, agents):
     agents.failing.add("bug")
-    assert scene.run(lambda: agents.queue.agather(["bug", "draft"]), fail_at_cap=True) == ["draft"]
+    assert scene.run(lambda: agents.queue.agather(["bug", "draft"], need="all")) == ["draft"]
 
 
 # ---------------------------------------------------------------------- a retry of a member

@@ -20,7 +20,7 @@ REPLY = {
 }
 
 
-def test_job_that_catches_its_cap_succeeds_with_a_partial_result(shared_space):
+def test_job_that_may_catch_its_cap_succeeds_with_a_partial_result(shared_space):
     def research(_):
         findings = []
         try:
@@ -34,7 +34,7 @@ def test_job_that_catches_its_cap_succeeds_with_a_partial_result(shared_space):
     provider = httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))
     with Runstate(**options(shared_space, run="research")) as client:
         meter = Meter("llm", budgets={"request": {"limit": "1", "per": "run"}}, provider="openai", runstate=client)
-        job = client.queue("research", research, lease="10m").send("tides")
+        job = client.queue("research", research, lease="10m", fail_at_cap=False).send("tides")
         with meter.client(transport=provider) as http, serving(client):
             assert job.result(HANG_SECONDS) == {"partial": ["a finding"]}
 
@@ -72,24 +72,23 @@ def careless(call, quote=str):
 
 
 @pytest.mark.parametrize("durable", [False, True])
-@pytest.mark.parametrize(("fail_at_cap", "warnings"), [(None, 1), (False, 0)])
-def test_a_caught_cap_is_reported_once_unless_it_is_intended(ask, caplog, fail_at_cap, warnings, durable):
+def test_a_queue_can_intend_to_go_on_after_a_caught_cap(ask, caplog, durable):
     research = runstate.once(careless(ask, lambda _: "partial"))
-    queue = runstate.queue("research", lambda topic: research(topic), fail_at_cap=fail_at_cap, durable=durable)
+    queue = runstate.queue("research", lambda topic: research(topic), fail_at_cap=False, durable=durable)
     with serving(runstate), customer("acme"):
         assert [queue.send(topic).result(HANG_SECONDS) for topic in ("tides", "lakes")] == ["partial"] * 2
         assert research.forget("tides")  # so it was stored
-    assert caplog.text.count("succeeds although budget 'per-customer' refused") == len(caplog.records) == warnings
+    assert not caplog.records
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_fail_at_cap_fails_the_job_and_a_retry_gets_no_partial_result(ask, cluster, is_async):
+def test_a_caught_cap_fails_the_job_and_a_retry_gets_no_partial_result(ask, cluster, is_async):
     research = runstate.once(careless(ask, lambda _: "partial"))
 
     async def aresearch(topic):
         return await asyncio.to_thread(research, topic)
 
-    queue = runstate.queue("research", aresearch if is_async else research, fail_at_cap=True)
+    queue = runstate.queue("research", aresearch if is_async else research)
     with serving(runstate), customer("acme"):
         with pytest.raises(TaskFailedError, match="BudgetExceededError") as failure:
             queue.send("tides").result(HANG_SECONDS)

@@ -8,6 +8,7 @@ import socket
 import warnings
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import InitVar, dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -406,6 +407,11 @@ class OpenRecord:
     account: str
 
 
+class Narrow(pydantic.BaseModel, extra="ignore"):
+    options: Options | None = None
+    pet: Dog | None = None
+
+
 NEWER = {"account": "acme", "dry_run": True}
 
 
@@ -430,6 +436,8 @@ NEWER = {"account": "acme", "dry_run": True}
         (Open, NEWER, None),
         (OpenRecord, NEWER, None),
         (Migrated, NEWER, None),
+        (Narrow, NEWER | {"options": NEWER}, None),
+        (Narrow, {"pet": {"kind": "dog", "dry_run": True}}, "Dog"),
     ],
     ids=lambda each: f"{each!r:.30}",
 )
@@ -439,6 +447,8 @@ def test_a_dropped_field_is_reported_once_without_its_value(annotation, data, la
         codec_for(annotation).decode(data)
     expected = [f"dropped the stored field 'dry_run', which {__name__}.{lacking} lacks"] if lacking else []
     assert [message.partition(";")[0] for message in caplog.messages] == expected
+    with pytest.raises(ValidationError, match=f"{lacking} lacks the field 'dry_run'") if lacking else nullcontext():
+        codec_for(annotation).decode(data, strict=True)
 
 
 # ------------------------------------------------------------------ properties

@@ -11,8 +11,8 @@ from uuid import UUID
 import pydantic
 import pytest
 
-from chaos.harness.waiting import HANG_SECONDS
-from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, TaskFailedError
+from chaos.harness.waiting import HANG_SECONDS, eventually
+from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, TaskFailedError, ask
 from runstate._values import payloads
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
@@ -121,7 +121,7 @@ def test_jobs_take_and_return_typed_values(storing, name, size, is_async):
     good, bad = Request(UUID(int=1), "x" * size), Request(UUID(int=0), "x" * size)
     with serving(storing):
         assert pickle.loads(pickle.dumps(queue.send(good))).result(HANG_SECONDS) == Page(text=good.text + "1")
-        assert queue.gather([good, bad], accept=lambda page, request: page.fetched and request.id) == [
+        assert queue.gather([good, bad], need="all", accept=lambda page, request: page.fetched and request.id) == [
             Page(text=good.text + "1")
         ]
     (failure,) = queue.failed()
@@ -154,18 +154,38 @@ def test_a_reader_without_the_store_gets_an_error_instead_of_a_reference(client,
         client.once(lambda: "", name="large")()
 
 
-def test_an_input_that_does_not_fit_the_annotation_is_retried_for_a_newer_worker(client, name, memory_server):
+@pytest.mark.parametrize("verb", ["queue", "agent"])
+@pytest.mark.parametrize(
+    ("fields", "problem"), [({}, ""), ({"id": str(UUID(int=1)), "dry_run": True}, "lacks the field 'dry_run'")]
+)
+def test_an_input_that_does_not_fit_is_retried_for_a_newer_worker(client, name, memory_server, verb, fields, problem):
     def fetch(request: Request) -> None:
         raise AssertionError("must not run")
 
-    client.queue(name, fetch, backoff="1m")
-    retries, job = client.events(types=["task.retried"]), client.queue(name).send({"url": "https://example.com"})
+    define = getattr(client, verb)
+    define(name, fetch, backoff="1m")
+    retries = client.events(types=["task.retried"])
+    job = define(name).send({"text": "https://example.com", **fields})
     with serving(client):
-        assert re.search(r"input of .*fetch\(\) as Request", next(retries).data["error"])
+        assert re.search(rf"input of .*fetch\(\) as Request: .*{problem}", next(retries).data["error"])
     memory_server.advance(60)
-    client.queue(name, lambda request: request["url"])
+    define(name, lambda request: request["text"])
     with serving(client):
         assert job.result(HANG_SECONDS) == "https://example.com"
+
+
+def test_a_job_that_has_begun_resumes_without_a_field_that_was_removed(client, name):
+    def fetch(request: Request) -> str:
+        return ask("Go on?") and request.text
+
+    old = client.agent(name, lambda _: ask("Go on?"))
+    job = old.send({"id": str(UUID(int=1)), "text": "tides", "channel": "email"})
+    with serving(client):
+        eventually(lambda: job.status().state == "delayed", what="the question")
+    client.agent(name, fetch)
+    job.questions()[0].answer(True)
+    with serving(client):
+        assert job.result(HANG_SECONDS) == "tides"
 
 
 def test_a_handler_with_two_parameters_is_rejected_when_it_is_defined(client, name):

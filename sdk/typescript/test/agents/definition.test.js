@@ -88,15 +88,15 @@ describe('a gather with a failed input', { concurrency: true }, () => {
   const TOPICS = ['tides', 'buggy', 'waves'];
   const research = (topic) => (topic === 'buggy' ? assert.fail('a bug') : topic);
 
-  it('throws if the called queue is durable, even one without a handler', async (t) => {
+  it('throws, also with a callback that accepts every result', async (t) => {
     const { rs, serve } = await start(t);
     rs.queue('researchers', research, { attempts: 1 });
     serve();
     const ended = [];
     const progress = (done) => ended.push(done);
     const error = await rs
-      .queue('researchers', { durable: true })
-      .gather(TOPICS, { progress, returnExceptions: false })
+      .queue('researchers')
+      .gather(TOPICS, { progress, accept: () => true, returnExceptions: false })
       .catch((thrown) => thrown);
     assert.ok(error instanceof TaskFailedError);
     assert.match(error.message, /^gather: 1 of 3 inputs of queue 'researchers' failed\. To go on .* a bug$/);
@@ -106,7 +106,6 @@ describe('a gather with a failed input', { concurrency: true }, () => {
   for (const [options, items] of [
     [{ need: 'all' }, 2],
     [{ need: 2 }, 2],
-    [{ accept: () => true }, 2],
     [{ returnExceptions: true }, 3],
   ]) {
     it(`of an agent returns with ${inspect(options)}`, async (t) => {
@@ -116,12 +115,6 @@ describe('a gather with a failed input', { concurrency: true }, () => {
       assert.equal((await researchers.gather(TOPICS, options)).length, items);
     });
   }
-
-  test('of a queue that is not durable omits it with a warning, although the caller is durable', async (scene) => {
-    const researchers = scene.rs.queue('researchers', research, { attempts: 1 });
-    assert.deepEqual(await scene.run(() => researchers.gather(TOPICS)), ['tides', 'waves']);
-    assert.equal(scene.warned('1 of 3 inputs failed and have no item'), 1);
-  });
 
   test('fails its lead at once, whose retry runs only that input again', async (scene) => {
     const handler = (topic) => (scene.effects.push(topic), scene.again ? topic : research(topic));
@@ -134,12 +127,12 @@ describe('a gather with a failed input', { concurrency: true }, () => {
     assert.deepEqual([await scene.finish(), scene.effects.slice(3)], [TOPICS, ['buggy']]);
   });
 
-  test('keeps its recorded outcome after the called queue has become an agent', async (scene) => {
-    const plain = scene.rs.queue('researchers', research, { attempts: 1 });
-    const lead = async () => {
-      const researchers = scene.again ? scene.rs.agent('researchers') : plain;
-      return [await researchers.gather(TOPICS), await receive('ok')];
-    };
+  test('keeps the recorded outcome that has omitted it', async (scene) => {
+    const researchers = scene.rs.queue('researchers', research, { attempts: 1 });
+    const lead = async () => [
+      await researchers.gather(TOPICS, scene.again ? {} : { need: 'all' }),
+      await receive('ok'),
+    ];
     assert.deepEqual(await scene.restart(lead, { approve: true }), [['tides', 'waves'], true]);
   });
 });

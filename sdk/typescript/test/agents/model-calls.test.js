@@ -21,7 +21,7 @@ const BASE_URL = 'http://provider.test/v1';
 const overloaded = () => Response.json({ error: { message: 'overloaded' } }, { status: 503 });
 
 describe('a hidden failure of a model', { concurrency: true }, () => {
-  it('counts if a retry can cure it', () => {
+  it('counts unless its caller has aborted the call', () => {
     const counts = (body) => {
       const history = new History();
       history.add({ number: 1, kind: 'model', parent: 0, failed: true, body });
@@ -29,25 +29,22 @@ describe('a hidden failure of a model', { concurrency: true }, () => {
     };
     const abortedBy = (name) => ({ status: 200, aborted: true, error: describeError(new DOMException('', name)) });
     const refusedBy = (error) => ({ refused: true, error: describeError(error) });
-    const curable = [
-      ...[200, 408, 409, 429, 500, 529].map((status) => ({ status })),
+    const failures = [
+      ...[200, 400, 401, 404, 408, 409, 422, 429, 500, 529].map((status) => ({ status })),
       { error: describeError(new TypeError('fetch failed')) },
       abortedBy('TimeoutError'),
       refusedBy(new TimeoutError('no quota')),
       refusedBy(new UnavailableError('no leader', { status: 503 })),
-    ];
-    const final = [
-      ...[400, 401, 404, 422].map((status) => ({ status })),
-      abortedBy('AbortError'),
       refusedBy(new ConfigError('no price')),
     ];
-    assert.deepEqual([...curable, ...final].filter(counts), curable);
+    assert.deepEqual([...failures, abortedBy('AbortError')].filter(counts), failures);
   });
 
   const DELTA = sse({ choices: [{ index: 0, delta: { content: 'Notes.' } }] });
   const NOTES = [DELTA, sse({ choices: [{ index: 0, delta: {}, finish_reason: 'stop' }] }), EVENTS[2]];
   for (const [what, fail] of [
     ['an error status', overloaded],
+    ['a rejected prompt', () => Response.json({ error: { message: 'too long' } }, { status: 400 })],
     ['a failed connection', () => Promise.reject(new TypeError('fetch failed'))],
     ['an error event', () => streamOf(DELTA, sse({ error: { message: 'overloaded' } }))],
     ['a stream that ends early', () => streamOf(DELTA)],

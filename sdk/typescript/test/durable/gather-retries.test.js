@@ -123,7 +123,7 @@ describe('a lead with failAtCap', { concurrency: true }, () => {
   })) {
     test(`has all results after a top-up and ${what}`, async (scene) => {
       const researchers = defineResearchers(scene, split);
-      await serve(scene, () => researchers.gather(TOPICS), { durable, attempts: 1, failAtCap: true });
+      await serve(scene, () => researchers.gather(TOPICS, { need: 'all' }), { durable, attempts: 1 });
       await assert.rejects(result(scene), { message: /a budget refused 2 of 3 inputs/, budget: 'report' });
       await scene.rs.setup({ budgets: { report: { limit: '5', ...split } }, update: true });
       if (retriesAll) await researchers.retryFailed();
@@ -140,12 +140,14 @@ describe('a lead with failAtCap', { concurrency: true }, () => {
 
   test('differs from one without it, which omits them', async (scene) => {
     const researchers = defineResearchers(scene);
-    assert.deepEqual(await scene.run(() => researchers.gather(TOPICS)), ['demand']);
+    assert.deepEqual(await scene.run(() => researchers.gather(TOPICS, { need: 'all' }), { failAtCap: false }), [
+      'demand',
+    ]);
   });
 
   test('omits other failures', async (scene) => {
     const researchers = scene.rs.queue('researchers', () => assert.fail('a bug'), { attempts: 1 });
-    assert.deepEqual(await scene.run(() => researchers.gather(['bug']), { failAtCap: true }), []);
+    assert.deepEqual(await scene.run(() => researchers.gather(['bug'], { need: 'all' })), []);
   });
 });
 

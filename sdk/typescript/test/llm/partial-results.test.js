@@ -34,18 +34,17 @@ async function startAtCap(t) {
 }
 
 describe('a caught cap', { concurrency: true }, () => {
-  for (const failAtCap of [undefined, false, true]) {
+  for (const failAtCap of [undefined, false]) {
     it(`with failAtCap: ${failAtCap}`, async (t) => {
-      const { rs, serve, warned, acme } = await startAtCap(t);
+      const { rs, serve, acme } = await startAtCap(t);
       const research = rs.once(() => acme.ask().then(() => 'partial'), { name: 'research' });
       const queue = rs.queue('research', (topic) => research(topic), { failAtCap });
       serve();
       for (const topic of ['tides', 'lakes']) {
-        if (failAtCap) await assert.rejects(queue(topic), { budget: 'per-customer', key: 'acme' });
+        if (failAtCap !== false) await assert.rejects(queue(topic), { budget: 'per-customer', key: 'acme' });
         else assert.equal(await queue(topic), 'partial');
       }
-      assert.equal(await research.forget('tides'), !failAtCap);
-      assert.equal(warned("succeeds although budget 'per-customer' refused"), Number(failAtCap === undefined));
+      assert.equal(await research.forget('tides'), failAtCap === false);
     });
   }
 

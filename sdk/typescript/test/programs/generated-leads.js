@@ -174,7 +174,7 @@ export class Lead extends NodeRun {
     const { node } = this;
     const tasks = this.children.map((agent) => ({ ...this.task(agent), ...fields }));
     const options = {
-      need: node.needs_all ? 'all' : (node.need ?? undefined),
+      need: node.need ?? (node.needs_all || node.accept ? 'all' : undefined),
       accept: { plain: (_, task) => this.accept(task), step: (_, task) => this.judge(task) }[node.accept],
       timeout: node.seconds ?? undefined,
       returnExceptions: node.returns_errors,

@@ -28,6 +28,16 @@ async function startEcho(t) {
 }
 
 describe('gather', { concurrency: true }, () => {
+  it('refuses one value that is no list, and names an input that cannot be sent', async (t) => {
+    const echo = (await start(t)).rs.queue('echo');
+    for (const inputs of ['summary', { id: 1 }, new Map([['id', 1]])]) {
+      await assert.rejects(echo.gather(inputs), /ConfigError: gather: expected an array/);
+    }
+    for (const bad of [NaN, 'x'.repeat(70_000)]) {
+      await assert.rejects(echo.gather(['fine', 'fine', { bad }]), /gather: the input at index 2: /);
+    }
+  });
+
   it('returns results in input order, whatever the order in which jobs end', async (t) => {
     const { rs, serve } = await start(t);
     const gates = range(3).map(deferred);

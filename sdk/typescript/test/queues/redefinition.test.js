@@ -3,37 +3,50 @@
 import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
+import { runInThisContext } from 'node:vm';
 import { eventually } from '../support/server.js';
 import { start } from './helpers.js';
 
 const returning = (value) => () => value;
 
+let loads = 0;
+
+/** Defines the queue in a new load of a script. */
+function load(rs, value, options = {}, script = 'reviews.js') {
+  const source = `(rs, options) => rs.queue('reviews', () => '${value}', options)`;
+  return runInThisContext(source, { filename: `${script}?t=${++loads}` })(rs, options);
+}
+
 describe('a queue that is defined again', { concurrency: true }, () => {
-  it('replaces the earlier one before a worker starts, with one warning', async (t) => {
-    const { rs, serve, warned } = await start(t);
-    const [first] = ['first', 'second', 'third'].map((value) => rs.queue('reviews', returning(value)));
-    serve();
-    assert.equal(await first('a.ts'), 'third');
-    assert.equal(warned('give each its own name'), 1);
+  it('is refused without a reload, until the worker of the earlier one has stopped', async (t) => {
+    const { rs, serve } = await start(t);
+    const first = rs.queue('reviews', returning('first'));
+    load(rs.run('other'), 'unrelated');
+    for (const define of [() => rs.agent('reviews', returning('second')), () => load(rs, 'of another script')]) {
+      assert.throws(define, /ConfigError: .* Give each handler its own queue name/);
+    }
+    const { stop } = serve({ queues: [first] });
+    assert.equal(await first('a.ts'), 'first');
+    await stop();
+    rs.queue('reviews', returning('second'));
   });
 
-  it('gives a running worker its handler and retry policy, and warns only if that looks unrelated', async (t) => {
-    const { rs, server, serve, warned } = await start(t);
-    const review = rs.queue('reviews', returning('old'));
+  it('gives a running worker its handler and retry policy', async (t) => {
+    const { rs, server, serve } = await start(t);
+    const review = load(rs, 'old');
     serve();
     assert.equal(await review(1), 'old');
-    rs.queue('reviews', returning('new'));
+    load(rs, 'new');
     assert.deepEqual([await review(2), server.warnings], ['new', []]);
-    rs.queue('reviews', BigInt, { nonRetryable: [SyntaxError] });
-    await assert.rejects(review('three'), { name: 'TaskFailedError', attempts: 1 });
-    assert.equal(warned('give each its own name'), 1);
+    load(rs, "' + BigInt('three') + '", { nonRetryable: [SyntaxError] });
+    await assert.rejects(review(3), { name: 'TaskFailedError', attempts: 1 });
   });
 
   it('leaves a worker that was started with queues unchanged, and says so', async (t) => {
     const { rs, server, serve } = await start(t);
-    const review = rs.queue('reviews', returning('old'));
+    const review = load(rs, 'old');
     const { stop } = serve({ queues: [review] });
-    rs.queue('reviews', returning('new'));
+    load(rs, 'new');
     assert.equal(await review(1), 'old');
     assert.match(server.warnings.join('\n'), /^.* started with queues is running, .* Restart the worker\.$/);
     await stop();
@@ -43,9 +56,9 @@ describe('a queue that is defined again', { concurrency: true }, () => {
 
   it('names the options that a running worker cannot adopt', async (t) => {
     const { rs, server, serve } = await start(t);
-    const review = rs.queue('reviews', returning('old'));
+    const review = load(rs, 'old');
     serve({ concurrency: 2 });
-    rs.queue('reviews', returning('new'), { concurrency: 4, lease: '1m', attempts: 2, slots: 'browser' });
+    load(rs, 'new', { concurrency: 4, lease: '1m', attempts: 2, slots: 'browser' });
     assert.equal(await review(1), 'new');
     assert.match(server.warnings.join('\n'), /^.* a change to lease and attempts and slots, .* Restart the worker\.$/);
   });
@@ -53,9 +66,9 @@ describe('a queue that is defined again', { concurrency: true }, () => {
   for (const durable of [true, false]) {
     it(`never runs in a worker that was started with durable: ${!durable}`, async (t) => {
       const { rs, serve, warned } = await start(t);
-      const review = rs.queue('reviews', returning('old'), { durable: !durable });
+      const review = load(rs, 'old', { durable: !durable });
       serve();
-      rs.queue('reviews', returning('new'), { durable });
+      load(rs, 'new', { durable });
       assert.deepEqual([await review(1), warned('a change to durable')], ['old', 1]);
     });
   }

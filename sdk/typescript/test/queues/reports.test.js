@@ -84,7 +84,7 @@ describe("a job's final failure", { concurrency: true }, () => {
   });
 });
 
-describe('a worker with options that only producers apply', { concurrency: true }, () => {
+describe('a worker with options that travel with each job', { concurrency: true }, () => {
   const options = {
     key: ({ user }) => user,
     label: ({ user }) => `for ${user}`,
@@ -94,15 +94,36 @@ describe('a worker with options that only producers apply', { concurrency: true 
   const login = (user) => ({ user, password: 'hunter2' });
   const omitted = (warnings) => warnings.flatMap((each) => /was sent without (\w+), so/.exec(each)?.[1] ?? []);
 
-  it('warns once about each that a producer omitted', async (t) => {
+  it('gives a producer its ttl and perPartition, and warns once about a missing label', async (t) => {
     const { rs, server, serve } = await start(t);
-    rs.queue('logins', () => 'done', { ...options, perPartition: 1 });
+    const logins = rs.queue('logins', () => context().jobId, { ...options, perPartition: 1 });
     serve();
-    for (const user of ['ann', 'bob']) await rs.queue('logins')(login(user));
-    assert.deepEqual(omitted(server.warnings), ['key', 'label', 'ttl', 'partition']);
-    await rs.queue('logins', options)(login('eve'));
-    assert.deepEqual(omitted(server.warnings).slice(4), ['perPartition']);
+    await logins(login('eve'));
+    const producer = rs.queue('logins', { key: options.key, partition: options.partition });
+    const ids = [await producer(login('ann')), await producer(login('ann'))];
+    assert.notEqual(ids[0], ids[1]);
+    assert.equal((await server.http('GET', `/tasks/${ids[0]}`)).perPartition, 1);
+    assert.deepEqual(omitted(server.warnings), ['label']);
   });
+
+  for (const [verb, given, remedy] of [
+    ['queue', { key: options.key }, /pass their `key`/],
+    ['queue', { partition: options.partition }, /pass their `partition`/],
+    ['agent', {}, /define it with `agent`/],
+  ]) {
+    it(`refuses a producer that must ${remedy.source}`, async (t) => {
+      const { rs, serve } = await start(t);
+      const logins = rs[verb]('logins', () => 'done', given);
+      serve();
+      await logins(login('eve'));
+      const producer = rs.queue('logins');
+      const refusal = { name: 'ConflictError', message: remedy };
+      await assert.rejects(producer.send(login('eve')), refusal);
+      await assert.rejects(producer.gather([login('eve')]), refusal);
+      if (given.partition) await assert.rejects(producer.schedule('nightly', { every: '1h' }), refusal);
+      else await producer.send(login('ann'), { key: 'request-17' });
+    });
+  }
 
   it('is quiet about sent, gathered, scheduled and retried jobs that have them', async (t) => {
     const { rs, server, serve } = await start(t);

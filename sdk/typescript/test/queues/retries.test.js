@@ -241,12 +241,6 @@ describe('a failed job', () => {
     assert.deepEqual(await pages.failed(), []);
   });
 
-  it('is omitted from a plain gather with a warning', async (t) => {
-    const { pages, warned } = await crawler(t);
-    assert.deepEqual(await pages.gather([{ page: 1 }, { page: 2 }]), [20]);
-    assert.equal(warned('gather: 1 of 2 inputs failed'), 1);
-  });
-
   it('differs from a rejected result in an aligned gather', async (t) => {
     const { pages } = await crawler(t);
     const inputs = [0, 2, 0].map((page) => ({ page }));

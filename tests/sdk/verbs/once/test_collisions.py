@@ -176,12 +176,3 @@ def test_large_integers_stay_exact_in_keys_inputs_and_results(rs: Runstate) -> N
     with serving(rs):
         assert [queue(value) for value in inputs] == inputs
         assert queue.gather(inputs) == inputs
-
-
-def test_sending_through_a_replaced_handler_warns_unless_it_was_only_redefined(rs: Runstate) -> None:
-    news = rs.queue("pages", fetch_in("news"))
-    rs.queue("pages", fetch_in("news", "def fetch(topic): return 'edited'"))
-    news.send("acme")
-    rs.queue("pages", fetch_in("prices")).send("acme")
-    with pytest.warns(UserWarning, match=r"news\.fetch may get the result of prices\.fetch"):
-        news.send("acme")

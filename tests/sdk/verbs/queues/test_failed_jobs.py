@@ -97,9 +97,11 @@ def test_a_gather_that_cannot_reach_need_shows_the_traceback_of_the_failure(inve
     assert "in invert" in caught.value.__cause__.traceback
 
 
-def test_gather_reports_the_failures_that_it_omits(invert, caplog):
-    assert invert.gather([1, 0, 2]) == [-1, -2]
-    assert "1 of 3 inputs failed" in caplog.text
+@pytest.mark.parametrize("accept", [None, lambda *_: True])
+def test_a_failed_input_fails_the_gather(invert, accept):
+    with pytest.raises(TaskFailedError, match=r"1 of 3 inputs failed.*bug with 0") as caught:
+        invert.gather([1, 0, 2], accept=accept)
+    assert caught.value.__cause__.input == 0
 
 
 def test_failures_of_a_finished_gather_can_be_listed_and_retried(invert, broken, monkeypatch):

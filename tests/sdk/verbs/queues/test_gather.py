@@ -12,7 +12,7 @@ import pytest
 
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
-from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
+from runstate import ConfigError, ResultTooLargeError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate._operations import long_poll
 from runstate._transport.retrying import Transport
 from runstate.testing import Server
@@ -67,6 +67,37 @@ def unfinished(space: Space, name: str) -> list[str]:
     return [row["state"] for row in rows if row["state"] in ("PENDING", "RUNNING")]
 
 
+class Frame:
+    """Like a data frame, it iterates over the names of its columns."""
+
+    columns = ("id", "text")
+    shape = (500, 2)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.columns)
+
+
+@pytest.mark.parametrize(
+    ("inputs", "parts"), [("summary", "characters"), (b"a", "characters"), ({"id": 1}, "keys"), (Frame(), "columns")]
+)
+def test_gather_refuses_one_value_that_is_no_list(client: Runstate, name: str, inputs: Any, parts: str) -> None:
+    with pytest.raises(ConfigError, match=f"would send a job for each of its {parts}"):
+        client.queue(name).gather(inputs)
+
+
+@pytest.mark.parametrize(
+    ("bad", "kind"),
+    [({"text": float("nan")}, ConfigError), ({"text": "x" * 70_000}, ResultTooLargeError), ({}, KeyError)],
+    ids=["no JSON", "too large", "no label"],
+)
+def test_gather_names_an_input_that_cannot_be_sent(
+    client: Runstate, name: str, bad: Any, kind: type[Exception]
+) -> None:
+    queue = client.queue(name, label=lambda row: str(row["text"]))
+    with pytest.raises(kind, match="the input at index 2"):
+        queue.gather([{"text": "fine"}, {"text": "fine"}, bad])
+
+
 def test_gather_returns_the_needed_results_in_input_order(shared_space: Space, worker: Runstate, name: str) -> None:
     queue = worker.queue(name)
     numbers, told = list(range(20)), list[tuple[int, int]]()
@@ -74,7 +105,7 @@ def test_gather_returns_the_needed_results_in_input_order(shared_space: Space, w
     assert queue.gather(jobs(*numbers)) == numbers
     assert queue.gather(jobs(3, 1, 3)) == [3, 1, 3], "an input that comes twice is one job"
     assert queue.gather(jobs(3, 1, 3), need=3) == [3, 1, 3]
-    assert queue.gather([*jobs(1), *jobs(2, bad=True), *jobs(3)]) == [1, 3]
+    assert queue.gather([*jobs(1), *jobs(2, bad=True), *jobs(3)], need="all") == [1, 3]
     some = queue.gather([*jobs(*numbers), *jobs(*range(20, 40), slow=True)], need=7)
     assert len(some) == 7
     assert some == sorted(some)

@@ -124,12 +124,3 @@ def test_restarted_handler_is_warned_of_an_unnamed_gather(client, name, caplog, 
     with serving(client):
         research("tides")
     assert warned == ([0, 1, 1] if kind == "unnamed" else [0, 0, 0])
-
-
-def test_gather_of_a_string_warns(client, name, caplog):
-    count = client.queue(name, len)
-    with serving(client):
-        assert count.gather(["ab"]) == [2]
-        assert not caplog.messages
-        assert count.gather("ab") == [1, 1]
-    assert "gather got one string" in caplog.text

@@ -93,14 +93,6 @@ def test_a_key_with_another_input_fails_its_sender_at_once(client, name, agent, 
     assert failure.value.attempts == 1
 
 
-def test_a_worker_with_key_warns_of_a_producer_of_its_agent_without_it(client, name, caplog):
-    job = client.agent(name).send("yes")
-    client.agent(name, len, key=str)
-    with serving(client):
-        job.result(HANG_SECONDS)
-    assert "was sent without key=" in caplog.text
-
-
 # ---------------------------------------------------------------------- runs with a key
 
 
