@@ -31,7 +31,7 @@ def test_each_reservation_of_the_booking_agent_is_confirmed_or_released(simulato
 
 
 def test_a_typescript_step_holds_the_hook_back_after_its_attempt_has_stopped_waiting_for_it(simulator):
-    assert simulator.run(Scenario("typescript", BOOKING, ((25, "long-cancel"),))).problems == []
+    assert simulator.run(Scenario("typescript", BOOKING, ((20, "long-cancel"),))).problems == []
 
 
 def test_a_late_reservation_and_a_released_confirmation_are_problems():

@@ -152,6 +152,7 @@ def _variants(service, made, key):
         "messages.complete": [{}, leased],
         "tasks.reopen": [{"task_id": made["failed"]["taskId"], "retried_at": "2999-01-01T00:00:00Z"}],
         "tasks.receive-failure": [{"task_id": made["failed"]["taskId"]}],
+        "mailboxes.set-job-options": [{"keyed_by": "SEND"}],
         "tasks.retry-many tasks.list-failed": [{}, run],
         "tasks.cancel tasks.get tasks.family tasks.cost tasks.join tasks.detach": [
             {},
