@@ -123,9 +123,9 @@ def _find_final(failures: list[BaseException], non_retryable: tuple[type[Excepti
         # A cycle of results recurs, unlike one that involves the timed waits for slots or claims.
         is_cycle = isinstance(each, errors.DeadlockError) and not isinstance(each, errors.TimeoutError)
         differs = isinstance(each, errors.ConflictError) and each.details.get("reason") in _DIFFERENCES
-        if is_cycle or differs or _FINAL in vars(each) or isinstance(each, (errors.NonRetryableError, *non_retryable)):
+        if is_cycle or differs or isinstance(each, (errors.NonRetryableError, *non_retryable)):
             return each
-    return None
+    return next((each for each in failures if _FINAL in vars(each)), None)  # last, because a step marks its wrapper
 
 
 def mark_final(error: Exception) -> Exception:

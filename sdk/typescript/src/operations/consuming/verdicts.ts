@@ -57,7 +57,8 @@ export function classify(error: unknown, circumstances: Circumstances = {}): Ver
   const delays = causes.filter((each) => each instanceof RetryLater).sort((a, b) => a.delayMs - b.delayMs);
   const postponed = new Set(delays.flatMap(causesOf));
   const failures = causes.filter((each) => !postponed.has(each));
-  const final = failures.find((each) => isFinal(each, listed));
+  // A mark comes last, because a step marks its wrapper.
+  const final = failures.find((each) => isFinal(each, listed)) ?? failures.find(isMarkedFinal);
   // A failure takes precedence over a delay in another branch, or it would stay unreported.
   if (delays.length > 0 && final === undefined && failures.every((each) => causesOf(each).length > 1)) {
     return { job: 'postpone', once: 'release', blamed: delays[0], refusal, cause };
@@ -104,7 +105,6 @@ export function markFinal<T extends Error>(error: T): T {
 }
 
 function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
-  if (isMarkedFinal(error)) return true;
   if (error instanceof errors.ConflictError && DIFFERENCES.includes(error.details.reason)) return true;
   return error instanceof errors.NonRetryableError || error instanceof errors.DeadlockError || listed?.(error) === true;
 }

@@ -16,7 +16,6 @@ import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { HookHold } from '../../operations/consuming/hook-hold.js';
 import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
 import { classify, followsFailedJob } from '../../operations/consuming/verdicts.js';
-import { listedErrors } from '../../operations/durable/history/exceptions.js';
 import { runHandler } from '../../operations/durable/handlers.js';
 import { declineAfter } from '../../operations/durable/state/builds.js';
 import { openHistory } from '../../operations/durable/state/identity.js';
@@ -268,7 +267,7 @@ export class Attempt {
   #isListed(error: unknown): boolean {
     const { retries, name } = this.#queue;
     try {
-      return listedErrors.has(error as object) || retries.lists(error);
+      return retries.lists(error);
     } catch (failure) {
       this.#job.space.session.warn(`the nonRetryable function of queue '${name}' threw `, errorReport(failure));
       return false;

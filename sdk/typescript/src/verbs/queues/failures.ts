@@ -63,5 +63,6 @@ async function readFailure(undo: boolean): Promise<Failure> {
     input: await unpack(space, found.input, { signal: job.signal, waitsOutOutage: true }),
     tags: found.tags,
     steps: found.undo ? await store.retry(() => readStepsToUndo(space, found.taskId, token, job.signal)) : [],
+    ...(found.step !== undefined && { step: found.step }),
   };
 }

@@ -45,9 +45,6 @@ interface PythonDescription {
   attributes: Record<string, unknown>;
 }
 
-/** The rebuilt errors whose originals were final, perhaps because of a class that they lack. */
-export const listedErrors = new WeakSet<object>();
-
 /** Serializes a step's result or an error's property. Bodies are opaque to the cluster, so any string is valid. */
 export function toJson(value: unknown): string {
   return stringify(value, 'result', { ...WIRE, allowsLoneSurrogates: true });

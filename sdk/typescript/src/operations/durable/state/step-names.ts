@@ -6,18 +6,18 @@ import { type Execution, runningAttempts } from './routines.js';
 const NAMES_MAX = 10_000; // a program may compute the names of its steps
 
 /** By name, whether that was outside any job, so that the same code always defines it. */
-const defined = new Map<string, boolean>();
+export const definedSteps = new Map<string, boolean>();
 
 export function defineStep(name: string): void {
-  if (defined.size < NAMES_MAX) defined.getOrInsert(name, runningAttempts.size === 0);
+  if (definedSteps.size < NAMES_MAX) definedSteps.getOrInsert(name, runningAttempts.size === 0);
 }
 
 /** Returns the fields of a step's start that `isGone` needs. */
 export function startFields({ settings }: Execution, name: string): Body {
-  return settings.hasUndo && defined.get(name) ? { isStatic: true } : {};
+  return settings.hasUndo && definedSteps.get(name) ? { isStatic: true } : {};
 }
 
 /** Returns whether only other code than this can have recorded a step, given the body of its start. */
 export function isGone(name: string, start: Body): boolean {
-  return 'isStatic' in start && !defined.has(name);
+  return 'isStatic' in start && !definedSteps.has(name);
 }
