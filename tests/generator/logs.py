@@ -29,6 +29,7 @@ EXPECTED_WARNINGS = [
     r"step '(step|decide)' \(record \d+\) has failed before it came back",
     r"is stopping because it received SIGTERM",
     r"waits for another build, because this one cannot replay it.* step 'build-",
+    rf"waits for another build, because this one cannot replay it.*({TREE_ERRORS})",  # the earlier build then fails it
     # The build could not decline the job: a cancellation or a takeover came first, or the cluster was unreachable.
     r"failed [io]n attempt \d+: DivergedError: .* step 'build-",
     r"because it waits for jobs that no worker has taken",

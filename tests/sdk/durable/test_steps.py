@@ -170,7 +170,7 @@ def test_an_error_that_the_queue_lists_stays_final_without_its_class(client, nam
         scans.append(depth)
         raise Unreadable("no total")
 
-    with pytest.raises(TaskFailedError, match="ValueError: no total") as caught:
+    with pytest.raises(TaskFailedError, match="Unreadable: no total") as caught:
         finish(client, start(client, name, lambda _: scan(depth), non_retryable=Unreadable))
     assert (caught.value.attempts, scans) == (1, [1])
 

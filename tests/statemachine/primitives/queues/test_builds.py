@@ -57,7 +57,7 @@ def test_worker_for_leftovers_takes_no_other_task(jobs):
     assert (jobs.take("old", leftovers=True), jobs.take("old")) == (None, "fresh")
 
 
-def test_task_is_declined_only_if_it_would_fail_and_has_steps(driver, jobs):
+def test_task_is_declined_only_if_it_would_fail(driver, jobs):
     driver.do("mailboxes.change", mailbox_id=jobs.queue, max_attempts=2)
     jobs.submit("parked")
     jobs.take("new")
@@ -67,7 +67,9 @@ def test_task_is_declined_only_if_it_would_fail_and_has_steps(driver, jobs):
     assert jobs.decline("new").body == jobs.decline("new").body  # the second is a repeated request
     jobs.submit("without steps")
     jobs.take("new")
-    assert jobs.decline("new", retry=False)["state"] == "FAILED"
+    assert jobs.decline("new", [], retry=False)["declined"]
+    assert (jobs.take("new"), jobs.take("old", leftovers=True)) == (None, "parked")
+    assert jobs.take("old", leftovers=True) == "without steps"
 
 
 def test_task_remembers_only_the_latest_builds(jobs):
