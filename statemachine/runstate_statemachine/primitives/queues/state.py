@@ -7,10 +7,10 @@ changes it. The mode never changes.
 A paused queue accepts work and lets running deliveries finish, but starts none. Deadlines and delays keep running.
 """
 
-from typing import Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -31,6 +31,7 @@ ATTEMPTS_DEFAULT = 5
 QUEUES_MAX = 10_000  # per space; the list is not paginated
 
 KeyedBy: TypeAlias = Literal["INPUT", "SEND", "CALLER"]
+PerPartition: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000)]
 
 event_types(
     mailbox_created="a queue was created",

@@ -8,10 +8,10 @@ from typing import Annotated, Any, TypeAlias
 
 from msgspec import UNSET, Meta
 
+from runstate_statemachine.primitives.queues.state import PerPartition
 from runstate_statemachine.primitives.tasks.labels import Label
 from runstate_statemachine.schema.types import Name, Request
 
-PerPartition: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000)]
 _TRACEPARENT = r"\A(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}\Z"
 Traceparent: TypeAlias = Annotated[str, Meta(min_length=55, max_length=55, pattern=_TRACEPARENT)]
 Tracestate: TypeAlias = Annotated[str, Meta(max_length=512, pattern=r"\A[\t -~]*\Z")]

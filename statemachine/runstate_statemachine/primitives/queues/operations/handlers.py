@@ -19,8 +19,16 @@ from runstate_statemachine.primitives.queues.counts import counts
 from runstate_statemachine.primitives.queues.operations import requirements
 from runstate_statemachine.primitives.queues.operations.requirements import LATER_FIELDS, Requirements, RequirementsView
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS
-from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, WORK, JobOptions, KeyedBy, Queue, Settings
-from runstate_statemachine.primitives.tasks.options import PerPartition
+from runstate_statemachine.primitives.queues.state import (
+    INBOX,
+    QUEUES,
+    WORK,
+    JobOptions,
+    KeyedBy,
+    PerPartition,
+    Queue,
+    Settings,
+)
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, TtlMs, time_text
 from runstate_statemachine.tenancy.authorization import authenticate
