@@ -65,7 +65,12 @@ describe('gather', { concurrency: true }, () => {
 
   it('omits failed jobs, keeps falsy results and accepts any iterable', async (t) => {
     const { echo, nothingLeft } = await startEcho(t);
-    assert.deepEqual(await echo.gather(new Set([0, 'bad', null, false, 2n ** 63n])), [0, null, false, 2n ** 63n]);
+    assert.deepEqual(await echo.gather(new Set([0, 'bad', null, false, 2n ** 63n]), { need: 'all' }), [
+      0,
+      null,
+      false,
+      2n ** 63n,
+    ]);
     assert.deepEqual(await echo.gather([]), []);
     for (const need of [0, 1, 3]) assert.deepEqual(await echo.gather([], { name: 'notes', need }), []);
     await nothingLeft();
@@ -102,6 +107,7 @@ describe('gather', { concurrency: true }, () => {
     const { echo, nothingLeft } = await startEcho(t);
     const reports = [];
     const results = await echo.gather([...range(14), 'bad'], {
+      need: 'all',
       accept: (result, input) => result === input && result % 4 === 0,
       progress: (done, total) => reports.push([done, total]),
     });
