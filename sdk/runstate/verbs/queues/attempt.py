@@ -117,7 +117,7 @@ class Attempt(CallHooks):
             if queue.hook_of is not None:
                 durable = replace(durable, is_hook=True)
             elif queue.hook is not None and queue.hook.hook_of is not None:
-                durable = replace(durable, has_undo=queue.hook.hook_of.undo)
+                durable = replace(durable, has_undo=bool(queue.hook.hook_of.undo))
             self._durable = Execution(job, store, durable, stopping, backoff_seconds=seconds)
         self._is_in_handler = False
         self._hook_hold = HookHold(received, self._is_running) if "hasHook" in task else None
