@@ -191,14 +191,15 @@ class Interpreter:
                 return await self.step(node, mode.call, self.pay, call)
             case "guarded-paid":
                 return await self.step(node, self.pay_or_fall_back, call)
-            case "model" | "failing-model" | "down-model" | "stream":
+            case "model" | "down-model" | "stream":
                 return await self.post(mode.metered, call)
             case "flaky-model":
                 if (text := await self.post(mode.metered, call)) != mix(tag):
                     JOB.get().note("raised", tag)  # the SDK must raise once the routine returns
                 return text
-            case "checked-stream" | "closed-stream" | "cut-stream" | "embedding":
-                text = await (self.post(mode.metered, call) if node["kind"] == "embedding" else self.check_stream(call))
+            case "checked-stream" | "closed-stream" | "cut-stream" | "embedding" | "failing-model":
+                is_stream = node["kind"].endswith("-stream")
+                text = await (self.check_stream(call) if is_stream else self.post(mode.metered, call))
                 return mix(text, await self.step(node, self.act, call | {"kind": "effect", "tag": f"{tag}.end"}))
             case "ask":
                 return await self.ask(node, tag)

@@ -18,7 +18,7 @@ RECORDED = {
     "effect": 4,  # a step
     "failing-effect": 1,  # a step that raises an error, which its caller catches
     "model": 2,
-    "failing-model": 1,  # a model call that the provider rejects
+    "failing-model": 1,  # a model call that the provider rejects, and a step that handles this
     "stream": 2,  # a model call whose stream is read to its end
     "checked-stream": 1,  # a stream, a model call after its first piece, and a step after its end
     "closed-stream": 1,  # the same, but its caller closes the stream after that model call

@@ -37,7 +37,7 @@ TEMPLATES = {
     "flaky-effect": 'await flaky_step("{id}")  # raises OutageError the first time',
     "failing-effect": 'with suppress(EffectError):\n\tawait failing_step("{id}")',
     "model": 'await model("{id}")',
-    "failing-model": 'await model("{id}")  # gets status 400, and goes on',
+    "failing-model": 'await model("{id}")  # gets status 400\nawait effect_step("{id}.end")',
     "down-model": 'await model("{id}")  # gets status 503, and goes on',
     "flaky-model": 'await model("{id}")  # gets status 503 the first time, and goes on',
     "stream": 'await model("{id}", stream=True)',

@@ -376,7 +376,9 @@ def test_claude_rejects_a_prompt_that_changes_without_a_restart(world):
     claude, messages = Claude(world), list(REQUEST["messages"])
 
     async def program():
-        return [await claude.turn(messages, system) for system in ("Plan.", "Write.")]
+        statuses = [await claude.turn(messages, system) for system in ("Plan.", "Write.")]
+        await go_on()
+        return statuses
 
     assert world.run(program) == claude.statuses == [200, 400]
 

@@ -240,7 +240,9 @@ describe("Claude's thinking from an earlier system prompt", () => {
   });
 
   test('is left to the program if no replay has caused it', async (scene) => {
-    assert.deepEqual([await scene.run(agent(scene, (turn) => turn, 0)), scene.effects], [400, [200, 400]]);
+    const program = agent(scene, (turn) => turn, 0);
+    assert.match(await scene.run(program, { attempts: 1 }), /its last call of model 'claude' had failed \(status 400/);
+    assert.deepEqual(scene.effects, [200, 400]);
   });
 });
 

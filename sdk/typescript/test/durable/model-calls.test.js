@@ -238,7 +238,9 @@ describe('no record and no caller gets a key from', () => {
     const program = async () => {
       const { cause } = await post(REQUEST, bearer(KEY)).catch((error) => error);
       const response = await post(REQUEST, bearer(KEY));
-      return [cause.message, response.headers.get('via'), (await response.json()).error.message];
+      const { error } = await response.json();
+      await scene.act('go on'); // which handles the failed call
+      return [cause.message, response.headers.get('via'), error.message];
     };
     assert.deepEqual(await scene.runTwice(program), [
       'no route to ?key=[redacted]',

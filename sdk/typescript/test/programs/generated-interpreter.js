@@ -172,7 +172,6 @@ export class Interpreter {
       case 'guarded-paid':
         return this.step(node, () => this.payOrFallBack(call));
       case 'model':
-      case 'failing-model':
       case 'down-model':
       case 'stream':
         return this.post(this.meter.fetch, call);
@@ -184,8 +183,9 @@ export class Interpreter {
       case 'checked-stream':
       case 'closed-stream':
       case 'cut-stream':
-      case 'embedding': {
-        const text = await (kind === 'embedding' ? this.post(this.meter.fetch, call) : this.checkStream(call));
+      case 'embedding':
+      case 'failing-model': {
+        const text = await (kind.endsWith('-stream') ? this.checkStream(call) : this.post(this.meter.fetch, call));
         return mix(text, await this.step(node, () => this.act({ ...call, kind: 'effect', tag: `${tag}.end` })));
       }
       case 'ask':
