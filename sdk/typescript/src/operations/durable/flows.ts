@@ -148,6 +148,8 @@ export async function replayOr(
 
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
+  // The attempt can end while the start is being recorded. A failure hook would then not wait for the step.
+  if (execution.job.signal.aborted) throw routine.interrupt();
   const key = stepKey(execution.store.id, start);
   const inner = new Routine(execution, start.number, step.name, key, routine);
   const region = regions.getStore()!.child({ isStep: true });
