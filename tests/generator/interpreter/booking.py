@@ -1,7 +1,7 @@
 """A booking agent with a sub-agent and hooks that undo both, for `tests/simulator/booking.py`.
 
 It reserves a seat in a synchronous step. In parallel, it then reserves a room in a step of the handler's kind, a table
-in a `once` function, and a car in the sub-agent. A reservation takes longer than a lease while the file "slow" exists.
+through a `once` function, and a car in the sub-agent. A reservation takes longer than a lease while the file "slow" exists.
 A customer's payment fails while the file "declined-CUSTOMER" exists, and their undo while "closed-CUSTOMER" does. Every
 effect is a line in the file "bookings". `booking.js` of the TypeScript tests is its twin.
 """
@@ -58,9 +58,15 @@ class Interpreter:
         self.pay = runstate.budget("fares", reserve="1")(pay)
         self.reserve_room = runstate.step(areserve if self.is_async else reserve, name="room")
         # Its key is the same for all customers and generations, so a result that an undo has left would be confirmed.
-        self.reserve_table = runstate.once(
+        once = runstate.once(
             areserve if self.is_async else reserve, name="table", key=lambda name: "table"
         )
+
+        async def areserve_table():
+            return await once(runstate.context().key)
+
+        reserve_table = areserve_table if self.is_async else lambda: once(runstate.context().key)
+        self.reserve_table = runstate.step(reserve_table, name="table")  # a hook sees and waits for only steps
         self.cars = runstate.agent("cars", self.mode.adapt(self.rent_car))
         self.cars.on_failure(self.mode.adapt(self.return_car), undo=True)
         self.trips = runstate.agent("trips", self.mode.adapt(self.book_trip))
@@ -95,7 +101,7 @@ class Interpreter:
         seat = await self.step("reserve", reserve)
         room, table, [car] = await self.parallel(
             self.mode.call(self.reserve_room),
-            self.mode.call(self.reserve_table, f"{seat}/table"),
+            self.mode.call(self.reserve_table),
             self.mode.verb(self.cars, "gather", [seat]),
         )
         await self.mode.verb(runstate, "ask", "Book it?")
@@ -107,6 +113,6 @@ class Interpreter:
             raise runstate.NonRetryableError("the airline is closed")
         for step in failure.steps:
             if step.name == "reserve":  # a sub-agent that has succeeded gets no hook, so this returns the car too
-                await self.step("release", release, step.key, f"{step.key}/table", f"{step.key}/car")
-            elif step.name == "room":
+                await self.step("release", release, step.key, f"{step.key}/car")
+            elif step.name in ("room", "table"):
                 await self.step("release", release, step.key)

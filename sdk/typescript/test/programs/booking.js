@@ -21,7 +21,8 @@ export function serveBookings({ run, build, leftovers }) {
   runstate.configure({ run, build: build ?? undefined, leftovers });
   const reserve = step(makeReservation, { name: 'reserve' });
   const reserveRoom = step(makeReservation, { name: 'room' });
-  const reserveTable = runstate.once(makeReservation, { name: 'table', key: () => 'table' });
+  const once = runstate.once(makeReservation, { name: 'table', key: () => 'table' });
+  const reserveTable = step(() => once({ name: context().key }), { name: 'table' });
   const release = step((...names) => names.forEach((name) => write('released', name)), { name: 'release' });
   const pay = step(runstate.budget('fares', charge, { reserve: '1' }), { name: 'pay' });
 
@@ -33,7 +34,7 @@ export function serveBookings({ run, build, leftovers }) {
     const seat = await reserve({});
     const [room, table, [car]] = await Promise.all([
       reserveRoom({}),
-      reserveTable({ name: `${seat}/table` }),
+      reserveTable(),
       cars.gather([seat]),
     ]);
     await ask('Book it?');
@@ -43,8 +44,8 @@ export function serveBookings({ run, build, leftovers }) {
   const cancelTrip = async ({ steps, tags }) => {
     if (existsSync(`closed-${tags.customer}`)) throw new NonRetryableError('the airline is closed');
     for (const { name, key } of steps) {
-      if (name === 'reserve') await release(key, `${key}/table`, `${key}/car`);
-      if (name === 'room') await release(key);
+      if (name === 'reserve') await release(key, `${key}/car`);
+      if (name === 'room' || name === 'table') await release(key);
     }
   };
   trips.onFailure(cancelTrip, { undo: true });
