@@ -1,9 +1,9 @@
 """A booking agent with a sub-agent and hooks that undo both, for `tests/simulator/booking.py`.
 
 It reserves a seat in a synchronous step. In parallel, it then reserves a room in a step of the handler's kind, a table
-through a `once` function, and a car in the sub-agent. A reservation takes longer than a lease while the file "slow" exists.
-A customer's payment fails while the file "declined-CUSTOMER" exists, and their undo while "closed-CUSTOMER" does. Every
-effect is a line in the file "bookings". `booking.js` of the TypeScript tests is its twin.
+through a `once` function, and a car in the sub-agent. A reservation takes longer than a lease while the file "slow"
+exists. A customer's payment fails while the file "declined-CUSTOMER" exists, and their undo while "closed-CUSTOMER"
+does. Every effect is a line in the file "bookings". `booking.js` of the TypeScript tests is its twin.
 """
 
 import asyncio
@@ -58,9 +58,7 @@ class Interpreter:
         self.pay = runstate.budget("fares", reserve="1")(pay)
         self.reserve_room = runstate.step(areserve if self.is_async else reserve, name="room")
         # Its key is the same for all customers and generations, so a result that an undo has left would be confirmed.
-        once = runstate.once(
-            areserve if self.is_async else reserve, name="table", key=lambda name: "table"
-        )
+        once = runstate.once(areserve if self.is_async else reserve, name="table", key=lambda name: "table")
 
         async def areserve_table():
             return await once(runstate.context().key)

@@ -32,11 +32,7 @@ export function serveBookings({ run, build, leftovers }) {
   const trips = runstate.agent('trips', async () => {
     if (build) await step(() => {}, { name: build })();
     const seat = await reserve({});
-    const [room, table, [car]] = await Promise.all([
-      reserveRoom({}),
-      reserveTable(),
-      cars.gather([seat]),
-    ]);
+    const [room, table, [car]] = await Promise.all([reserveRoom({}), reserveTable(), cars.gather([seat])]);
     await ask('Book it?');
     await pay();
     return [seat, room, table, car];

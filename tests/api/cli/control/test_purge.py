@@ -112,3 +112,24 @@ def test_plain_purge_by_tags_keeps_active_runs_and_the_text_until_an_erasure_by_
     assert (remaining(space), "secret" in str(space.do("GET", "/events"))) == ([root, active], True)
     assert space.run("purge", old, "--erase", "--yes").status == 0
     assert "secret" not in str(space.do("GET", "/events"))
+
+
+@pytest.mark.parametrize("erases", [False, True])
+def test_failed_undo_is_named_and_can_be_given_up(space, erases):
+    run = space.scope("trip")
+    queue = space.do("PUT", "/mailboxes/by-name/book", {"onFailure": "UNDO"})["id"]
+    space.submit(run, queue, "seat")
+    space.do("POST", f"/scopes/{run}/cancel", {})
+    space.server.advance("1s")
+    where = {
+        "scopeId": space.do("PUT", "/runs/runstate.hooks", {})["id"],
+        "mailboxId": space.do("PUT", "/mailboxes/by-name/book.on_failure", {})["id"],
+    }
+    hook = space.do("POST", "/tasks/admit", where | {"holder": "ann", "holderSession": "1"})
+    space.do("POST", f"/messages/{hook['messageId']}/nack", {"token": hook["token"], "retry": False})
+    assert "'book.on_failure' has failed to undo" in space.run("purge", run, "--yes").err
+    if erases:
+        assert "gave up a failed undo in queue 'book.on_failure'" in space.run("purge", run, "--erase", "--yes").out
+    else:
+        assert "its hook is given up" in space.run("cancel", hook["taskId"]).out
+        assert space.run("purge", run, "--yes").out.startswith("purged 1 run")
