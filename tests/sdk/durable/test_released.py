@@ -40,6 +40,11 @@ UPGRADED_PRODUCERS = {
     "builds.py": ("client.agent(name, **OPTIONS).send(", 'client.agent(name, **OPTIONS, ttl="365d").send('),
     "builds.mjs": ("client.agent(name, OPTIONS).send(", "client.agent(name, { ...OPTIONS, ttl: '365d' }).send("),
 }
+# The same for a hook that does not state `undo`.
+UPGRADED_HOOKS = {
+    "hooks.py": ("on_failure(native(notify), ", "on_failure(native(notify), undo=False, "),
+    "hooks.mjs": ("onFailure(notify, OPTIONS)", "onFailure(notify, { undo: false, ...OPTIONS })"),
+}
 
 
 @pytest.fixture(params=archives.WORKERS)
@@ -54,7 +59,7 @@ def extract(version, worker, folder):
     with zipfile.ZipFile(archives.releases()[version]) as archive:
         archive.extractall(folder)
     if version == "0.6.0":
-        edit(folder, UPGRADED_PRODUCERS)
+        edit(folder, UPGRADED_PRODUCERS | UPGRADED_HOOKS)
     return json.loads((folder / f"{worker}.json").read_text())
 
 
