@@ -253,6 +253,8 @@ class Service(Driver):
         ):
             self.advance(ms)
             yield name
+        keyed = self.make("", "scopes.create", parent_id=self.root, key="purged early")["id"]
+        self.make("", "scopes.complete", scope_id=keyed)
         self.make("", "purges.create", scope_id=self.root, results_older_than_seconds=0)
         yield "results are purged"
         self.advance(2 * DAY_MS)
