@@ -51,6 +51,8 @@ async def _sleep(
     if is_checking():  # it ends at the last record, so the job has slept already
         return
     timer_name = _timer_name(run, name)
+    if timer_name != name:  # a run that never ends would otherwise keep a timer for each of its jobs
+        when["temporary"] = True
     with run.monitor():
         await unless_recorded(run, ["sleep", name], lambda: _wait(run, timer_name, when), blocking=blocking)
 

@@ -208,6 +208,7 @@ def test_each_sleep_of_each_job_has_a_timer_that_its_next_attempt_finds(scene, m
         for customer in ["acme", "globex"]:
             queue.send(customer).result(HANG_SECONDS)
     assert len({call.args[2] for call in arm.call_args_list}) == count
+    assert {"temporary" in call.args[3] for call in arm.call_args_list} == {kind != "older"}
 
 
 @pytest.mark.parametrize("verb", ["asend", "aoffer"])

@@ -360,7 +360,7 @@ class LineImporter:
     # ------------------------------------------------------------------ timers, schedules and groups
 
     def _timer(self, line: Line) -> str:
-        timer = _pick(line, "scopeId", "everySeconds", "cron", "timeZone", "missed")
+        timer = _pick(line, "scopeId", "everySeconds", "cron", "timeZone", "missed", "temporary")
         fired = line.get("state") in ("ACKED", "EXPIRED")  # no request can make a firing expire
         if "cron" not in timer:
             timer["at"] = self._in_past(line["fireAt"]) if fired else line["fireAt"]

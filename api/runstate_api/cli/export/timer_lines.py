@@ -36,6 +36,8 @@ def timer_lines(view: View, runs: set[str]) -> Iterator[Line]:
         shown = plain(timer_view(view, timer))
         exported = ("id", "scopeId", "name", "fireAt", "everySeconds", "cron", "timeZone", "missed")
         line = {"type": "timer", **{name: shown[name] for name in exported if name in shown}}
+        if timer.temporary:
+            line["temporary"] = True
         if shown["state"] in (ARMED, FIRED):
             yield line
         elif timer.name is not None and find_by_name(view, timer.scope_id, timer.name) == timer:

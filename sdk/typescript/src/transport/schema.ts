@@ -2375,6 +2375,7 @@ export interface components {
             missed?: ("CATCH_UP" | "SKIP") | null;
             imported?: boolean;
             update?: boolean;
+            temporary?: boolean;
         };
         TimersPollRequest: {
             scopeId: string;

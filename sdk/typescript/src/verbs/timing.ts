@@ -13,7 +13,7 @@ import { hasCode } from '../codes.js';
 import { type Duration, durationMs, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { BarriersAPI } from '../handles/barriers.js';
-import { TimersAPI } from '../handles/timers.js';
+import { TimerHandle } from '../handles/timers.js';
 import { hashArguments } from '../keys.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { currentJob } from '../operations/job-context.js';
@@ -49,10 +49,12 @@ export async function sleep(
   const afterSeconds = duration === undefined ? undefined : Math.ceil(durationMs(duration, 'duration') / 1000);
   const at = timestamp(until, 'until');
   if (isChecking()) return; // it ends at the last record, so the job has slept already
-  const fields = { name: timerName(run, name), afterSeconds, at, signal };
+  const params = { name: timerName(run, name) };
+  const temporary = params.name !== name || undefined; // a run that never ends would keep a timer for each of its jobs
   const wait = async (): Promise<void> => {
-    const timer = await new TimersAPI(run.space, (await run.join(signal)).id).create(fields);
-    await timer.wait({ timeoutMs: Infinity, signal });
+    const body = { scopeId: (await run.join(signal)).id, afterSeconds, at, temporary };
+    const { id } = await run.space.call('PUT /timers/by-name/{name}', { params, body, signal });
+    await new TimerHandle(run.space, id).wait({ timeoutMs: Infinity, signal });
   };
   await unlessRecorded(run, ['sleep', name], () => run.monitor(wait));
 }

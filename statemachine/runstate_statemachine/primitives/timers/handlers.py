@@ -162,10 +162,14 @@ class CreateTimer(Request, frozen=True):
 
 
 class DeclareTimer(CreateTimer, frozen=True, kw_only=True):
-    """Declare a named timer. Without a time or schedule, only look it up."""
+    """Declare a named timer. Without a time or schedule, only look it up.
+
+    A `temporary` timer is deleted seven days after its end, which frees its name. Any other lasts as long as its run.
+    """
 
     name: Name
     update: bool = False
+    temporary: bool = False
 
 
 ERRORS = (NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED)
@@ -245,7 +249,7 @@ def _require_same(timer: Timer, asked: Recurrence | None) -> None:
     errors=(*ERRORS, CONFLICT),
     events=(*EVENTS, "timer.changed"),
     server_fields=("first_ms",),
-    later_fields={"update": 3, "imported": 9},
+    later_fields={"update": 3, "imported": 9, "temporary": 9},
 )
 def declare(context: Context, request: DeclareTimer) -> TimerView:
     """Get a timer of a run by name, or create it.
@@ -259,7 +263,7 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
     """
     timer = timers.find_by_name(context, request.scope_id, request.name)
     if timer is None or timers.is_replaceable(context, timer):
-        return _arm(context, request, request.name)
+        return _arm(context, request, request.name, temporary=request.temporary)
     runs.require_active(context, request.scope_id)
     requested, failed = _recurrence(request), f"failed to update timer {timer.name!r}"
     if timer.state != ARMED:
@@ -270,11 +274,11 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
     return timer_view(context, timers.change(context, timer, requested, _fire_at(context, request, requested)))
 
 
-def _arm(context: Context, request: CreateTimer, name: str | None) -> TimerView:
+def _arm(context: Context, request: CreateTimer, name: str | None, *, temporary: bool = False) -> TimerView:
     run = runs.require_active(context, request.scope_id)
     requested = _recurrence(request)
     recurrence.check_steps(context, request.cron, None, request.imported)
-    timer = timers.arm(context, run, name, _fire_at(context, request, requested), requested)
+    timer = timers.arm(context, run, name, _fire_at(context, request, requested), requested, temporary=temporary)
     context.mark_created()
     return timer_view(context, timer)
 

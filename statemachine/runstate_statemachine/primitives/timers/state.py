@@ -7,7 +7,8 @@ every client that saw it may act on it, and a repeated ack with the same token s
 When a run ends, its armed timers are cancelled. Readers see this immediately (`effective_state`), and the records are
 updated in bounded steps. A firing can be acked for ACK_TIMEOUT_MS, even after the run has ended. An unnamed timer is
 purged RETENTION_MS after it ends. A named timer lives as long as its run, so that the name cannot be armed twice. Only
-a cancelled timer gives up its name to a new one, and is then purged RETENTION_MS later.
+a cancelled timer gives up its name to a new one, and is then purged RETENTION_MS later. A *temporary* timer is purged
+like an unnamed one, and has its name until then.
 
 A recurring timer stays ARMED until it is cancelled or its run ends. Its next time (see `recurrence`) is either known,
 or awaiting computation by the leader (`after_ms`), or paused until a firing is acked.
@@ -53,11 +54,13 @@ class Timer(Record, frozen=True):
         fire_at_ms: The next scheduled time, or the last one if it has fired.
         fired_at_ms: When the timer last fired.
         acked_tokens: The tokens of the latest acked firings.
-        forget_at_ms: When the timer is purged, or None to keep it. Once this is set, `name` is only for display.
+        forget_at_ms: When the timer is purged, or None to keep it. Once this is set, `name` is only for display,
+            unless the timer is temporary.
         firings: How many times the timer has fired.
         spent: A recurring timer has fired for `fire_at_ms`, and its next time is not known yet.
         after_ms: The leader must supply the first cron time after this one. A spent timer without it is paused.
         task: What the timer submits, if it is a schedule.
+        temporary: Whether it is purged after its end, although it has a name.
     """
 
     id: str
@@ -75,6 +78,7 @@ class Timer(Record, frozen=True):
     spent: bool = False
     after_ms: int | None = None
     task: ScheduledTask | UnsetType = UNSET
+    temporary: bool | UnsetType = UNSET
 
     @property
     def paused(self) -> bool:
@@ -114,7 +118,8 @@ def weight(timer: Timer) -> int:
 
 
 def _unique_name(timer: Timer) -> tuple[str, ...] | None:
-    if timer.name is None or timer.forget_at_ms is not None:
+    keeps_name = timer.forget_at_ms is None or (timer.temporary and timer.state != CANCELLED)
+    if timer.name is None or not keeps_name:
         return None
     return (timer.scope_id, timer.name) if timer.task is UNSET else (timer.scope_id, timer.name, timer.task.mailbox_id)
 
@@ -169,6 +174,8 @@ def arm(
     fire_at_ms: int,
     recurrence: Recurrence | None = None,
     task: ScheduledTask | UnsetType = UNSET,
+    *,
+    temporary: bool = False,
 ) -> Timer:
     """Create a timer in an active run. It fires immediately if its time has passed.
 
@@ -187,6 +194,7 @@ def arm(
         created_at_ms=context.wall_now_ms,
         recurrence=recurrence,
         task=task,
+        temporary=temporary or UNSET,
     )
     context.rows(TIMERS).put(timer)
     _emit(context, "timer.created", timer, fire_at_ms, **facts(recurrence))
@@ -314,7 +322,8 @@ def _stop(context: Context, timer: Timer) -> Timer:
 def _end(context: Context, timer: Timer, state: str) -> Timer:
     """Move a timer to a final state. Every timer ends here."""
     assert timer.state in (ARMED, FIRED), timer
-    forget_at_ms = _retention_end_ms(context) if timer.name is None or timer.task is not UNSET else None
+    is_purged = timer.name is None or timer.task is not UNSET or timer.temporary
+    forget_at_ms = _retention_end_ms(context) if is_purged else None
     ended = msgspec.structs.replace(timer, state=state, forget_at_ms=forget_at_ms, after_ms=None)
     context.rows(TIMERS).put(ended)
     _emit(context, END_EVENTS[state], ended, ended.fire_at_ms)

@@ -122,9 +122,9 @@ class Promised:
         for run, timer in found:
             shown = timer_view(self.view, timer)
             if shown.state in ("ARMED", "FIRED"):
-                yield run, timer.name, timer.recurrence, shown.cron or shown.fire_at
+                yield run, timer.name, timer.recurrence, shown.cron or shown.fire_at, timer.temporary
             elif timer.name and holders[run, timer.name] is timer:
-                yield run, timer.name, timer.recurrence, shown.state.replace("EXPIRED", "ACKED")
+                yield run, timer.name, timer.recurrence, shown.state.replace("EXPIRED", "ACKED"), timer.temporary
 
     def schedules(self):
         for run, timer in self.in_active_runs(timers.TIMERS):

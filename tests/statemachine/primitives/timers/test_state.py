@@ -175,6 +175,24 @@ def test_ended_run_cancels_and_purges_timers_in_bounded_steps(many: Driver) -> N
     assert (len(many.first.store.rows(TIMERS)), len(many.first.store.rows(FIRINGS))) == (0, 0)
 
 
+def test_temporary_timer_keeps_its_name_until_it_is_purged(many: Driver) -> None:
+    run = many.do("scopes.create")["id"]
+    timer = many.do("timers.declare", scope_id=run, name="nap", after_seconds=0, temporary=True)
+    many.do("timers.ack", timer_id=timer["id"], token=timer["token"])
+    many.advance(WEEK_MS - DAY_MS)
+    assert many.do("timers.declare", scope_id=run, name="nap", after_seconds=60, temporary=True)["state"] == "ACKED"
+    many.advance(DAY_MS)
+    many.settle_due()
+    assert len(many.first.store.rows(TIMERS)) == 0
+
+
+def test_cancelled_temporary_timer_gives_up_its_name(many: Driver) -> None:
+    nap = {"scope_id": many.do("scopes.create")["id"], "name": "nap", "after_seconds": 60, "temporary": True}
+    cancelled = many.do("timers.declare", **nap)["id"]
+    many.do("timers.cancel", timer_id=cancelled)
+    assert many.do("timers.declare", **nap)["id"] != cancelled
+
+
 def test_purged_run_removes_unacked_firings(many: Driver) -> None:
     """If the run is purged before its firings expire, they are purged with it."""
     run = many.do("scopes.create")["id"]
