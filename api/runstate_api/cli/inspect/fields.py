@@ -47,9 +47,10 @@ provisional_period purged quota quotas rate records recurrence rejected release_
 remaining renew_once replaces requirements resent reservations reserve reserved reset_every resets result_days
 results_after results_path retention_days retried_as retry retry_of revoked samples scale seconds session settings
 settle_by settle_hold settle_reservation shares_cap since size skipped slot soft_limit spaces spent spread status steps
-stored_state suspect suspected suspended target task task_key task_state tasks temporary tentative terms threshold through
-time_zone totals traceparent transient turn type uncharged undelivered under unheard units units_limit units_total
-unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
+stored_state suspect suspected suspended target task task_key task_state tasks temporary tentative terms threshold
+through time_zone totals traceparent transient turn type uncharged undelivered under unheard units units_limit
+units_total unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key
+work_limit
 build decline declined_by declined_head_id error_source leftovers needs_build other_bytes recorded_by refuses_copies
 failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans skip_sub_agents undo undoes
 undone unstreamed input_hash same_submission estimated_cost failure_received owner_only received
