@@ -263,7 +263,7 @@ def test_automatic_purge_stops_once_a_history_has_made_room(driver):
     job.fail()
     end_run(driver, job)
     driver.do("scopes.cancel", scope_id=newer, advance_ms=1)
-    driver.do("spaces.change", space_id=driver.space, settings={"maxRecords": 1_000}, advance_ms=60_000)
+    driver.do("spaces.change", space_id=driver.space, settings={"maxRecords": 1_000}, advance_ms=3_660_000)
     finish_sweeps(driver)
     assert (stored(driver), driver.ask("scopes.get", scope_id=newer).status) == ([0, 0, 0], 200)
 

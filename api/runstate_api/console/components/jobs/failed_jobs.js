@@ -133,7 +133,8 @@ async function retryInBatches(filter, key, skipSubAgents) {
   // The retries have been applied, so a failure to read the reasons must not be reported as theirs.
   const left = skipped > 0 && (await fetchFailures(filter).catch(() => null));
   const why = left && obstacles(left.tasks);
-  const retried = `${pluralize(changed, 'job')} retried${leftOut ? `; ${num(leftOut)} left out that a lead may have replaced` : ''}`;
+  const omitted = leftOut ? `; ${num(leftOut)} left out that a lead may have replaced` : '';
+  const retried = `${pluralize(changed, 'job')} retried${omitted}`;
   return `${retried}${skipped ? `; ${num(skipped)} skipped` : ''}${why ? `: ${why}` : ''}.`;
 }
 
