@@ -125,5 +125,5 @@ def _find_sender() -> tuple[object, list[str]] | None:
     if job is None:
         return None
     message = job.delivery.message
-    # An imported `originId` alone can be another job's.
-    return job, [message["originId"], message["taskKey"]] if "taskId" in message else [message["id"]]
+    # An imported `originId` alone can be another job's. What `consume` receives has none.
+    return job, [message["originId"], message["taskKey"]] if "originId" in message else [message["id"]]

@@ -27,7 +27,8 @@ def fingerprint(keys: Iterable[str]) -> str:
 async def create_or_join(space: Space, name: str, body: Mapping[str, Any], keys: Iterable[str]) -> Mapping[str, Any]:
     """Return the group. An abandoned request is not undone, because another call may have joined."""
     fields = {**body, "name": name, "fingerprint": fingerprint(keys)}
-    if (caller := job_in(space)) is not None:
+    caller = job_in(space)
+    if caller is not None and "originId" in caller.delivery.message:  # what `consume` receives has none
         job = caller.delivery.message
         fields |= {"ownerKey": job["taskKey"], "ownerId": job["originId"]}
         fields["ownerOnly"] = not caller.origin.shares_named_gathers

@@ -1,5 +1,6 @@
 """Which sends share a job: `send(key=)`, the sends to an agent, and the senders that repeat themselves."""
 
+import threading
 from collections import Counter
 from contextlib import suppress
 from uuid import UUID
@@ -228,3 +229,21 @@ def test_a_job_of_an_earlier_format_keeps_keying_by_input(client, name, agent, w
     scene.job.send("go on", True)
     assert scene.finish() == [1, 1, 2, 2]
     assert worked == ["tides", "waves"]
+
+
+def test_a_handler_of_consume_can_send_gather_and_sleep(client, name, agent):
+    """Its task has no `originId`."""
+
+    def handle(text, _):
+        stop.set()
+        client.sleep("nap", 0)
+        answers.extend([agent(text), *agent.gather([text], name="more")])
+
+    answers = []
+    stop = threading.Event()
+    client.mailboxes.ensure(name, max_attempts=1)
+    mailbox = client.scope(client.run_id()).mailbox(name)
+    mailbox.submit("yes", key="1")
+    with serving(client):
+        mailbox.consume(handle, stop_event=stop)
+    assert answers == [1, 2]

@@ -130,6 +130,6 @@ function findSender(): { attempt: object; identity: unknown[] } | undefined {
     if (once) return { attempt: once, identity: [once.key, once.workId] };
   }
   if (job === undefined) return undefined;
-  // An imported `originId` alone can be another job's.
-  return { attempt: job, identity: job.taskId ? [job.originId, job.taskKey] : [job.delivery.message.id] };
+  // An imported `originId` alone can be another job's. What `consume` receives has none.
+  return { attempt: job, identity: job.originId ? [job.originId, job.taskKey] : [job.delivery.message.id] };
 }
