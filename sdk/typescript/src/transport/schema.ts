@@ -567,7 +567,9 @@ export interface components {
             settleHold?: components["schemas"]["SettleHold"] | null;
             releaseHold?: components["schemas"]["ReleaseHold"] | null;
         };
-        EndedKeyRestored: Record<string, never>;
+        EndedKeyRestored: {
+            until: string;
+        };
         EndedScope: {
             scopeId: string;
             effective: ("ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED") | null;
