@@ -120,7 +120,9 @@ class BookingOperator:
         if failed and self._has_purged_failed_undo and closed.exists():
             closed.unlink()
             self._call("POST", f"/tasks/{failed[0]}/retry", {})
-        if any(trip.has_ended for trip in self._trips):
+        ended = [trip for trip in self._trips if trip.has_ended]
+        # A job can succeed just before its request is stopped, and a purge would delete that confirmation unseen.
+        if ended and not any(trip.job["state"] in UNFINISHED for trip in ended):
             self._call("POST", "/purges", {"olderThanSeconds": 0})
             self._has_purged_failed_undo = bool(failed)
 

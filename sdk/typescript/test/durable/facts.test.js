@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { context, Meter, receive, RetryLater, step, use } from 'runstate-cluster-sdk';
-import { TimersAPI } from '../../dist/handles/timers.js';
+import { Space } from '../../dist/session/space.js';
 import { HANG_SECONDS } from '../support/server.js';
 import { test } from './scene.js';
 
@@ -126,7 +126,7 @@ describe('the facts of a history', { concurrency: true }, () => {
 describe('each sleep of each job', () => {
   for (const durable of [false, true]) {
     test(`has a timer that its next attempt finds (durable ${durable})`, async (s, t) => {
-      const create = t.mock.method(TimersAPI.prototype, 'create');
+      const call = t.mock.method(Space.prototype, 'call');
       const handle = async (customer) => {
         await s.rs.sleep('n'.repeat(256), 0);
         await s.rs.sleep('n'.repeat(256), 0);
@@ -135,7 +135,10 @@ describe('each sleep of each job', () => {
       const queue = s.define(handle, { durable });
       s.serve({}, s.rs);
       for (const customer of ['acme', 'globex']) await (await queue.send(customer)).result({ timeout: HANG_SECONDS });
-      assert.equal(new Set(create.mock.calls.map(({ arguments: [{ name }] }) => name)).size, 4);
+      const requests = call.mock.calls.map((each) => each.arguments);
+      const timers = requests.filter(([route]) => route === 'PUT /timers/by-name/{name}').map(([, parts]) => parts);
+      assert.equal(new Set(timers.map(({ params }) => params.name)).size, 4);
+      assert.ok(timers.every(({ body }) => body.temporary));
     });
   }
 });

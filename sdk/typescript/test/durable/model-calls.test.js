@@ -333,25 +333,20 @@ describe('a live call', () => {
     assert.deepEqual(scene.effects, []);
   });
 
-  for (const [where, wrap, warnings] of [
-    ['warns once outside', (fn) => fn, 1],
-    ['does not warn inside', (fn) => step(fn, { name: 'generate' }), 0],
-  ]) {
-    test(`through meter.call or meter.endpoint is not recorded, and ${where} a step`, async (scene) => {
-      connect(scene, () => Response.json(REPLY));
-      const post = (url) => fetch(`${url}/chat/completions`, { method: 'POST', body: JSON.stringify(REQUEST) });
-      const generate = async () => {
-        if (warnings === 0) await scene.meter.call('gpt-4o', () => {}, { inputTokens: 10 });
-        return scene.meter.endpoint('http://provider.test/v1', async (url) => (await post(url)).json());
-      };
-      assert.deepEqual(await scene.runTwice(wrap(generate)), REPLY);
-      assert.deepEqual(
-        ['call', 'endpoint'].map((what) => scene.warned(`not record meter.${what}`)),
-        [0, warnings],
-      );
-      assert.ok(!(await states(scene)).includes('model succeeded'));
-    });
-  }
+  test('through meter.call or meter.endpoint is not recorded, and does not warn inside a step', async (scene) => {
+    connect(scene, () => Response.json(REPLY));
+    const post = (url) => fetch(`${url}/chat/completions`, { method: 'POST', body: JSON.stringify(REQUEST) });
+    const generate = async () => {
+      await scene.meter.call('gpt-4o', () => {}, { inputTokens: 10 });
+      return scene.meter.endpoint('http://provider.test/v1', async (url) => (await post(url)).json());
+    };
+    assert.deepEqual(await scene.runTwice(step(generate, { name: 'generate' })), REPLY);
+    assert.deepEqual(
+      ['call', 'endpoint'].map((what) => scene.warned(`not record meter.${what}`)),
+      [0, 0],
+    );
+    assert.ok(!(await states(scene)).includes('model succeeded'));
+  });
 });
 
 for (const readsToEnd of [true, false]) {

@@ -182,7 +182,7 @@ describe('a durable parent', { concurrency: true }, () => {
 });
 
 describe('a job that is not durable', () => {
-  it('succeeds with a partial result if it stops at its cap', async (t) => {
+  it('succeeds with a partial result at its cap if its queue allows that', async (t) => {
     const { rs, queue, serve } = await startQueues(t);
     const body = JSON.stringify({ model: 'gpt-4o', max_tokens: 50, messages: [{ role: 'user', content: 'tides' }] });
     const choices = [{ message: { role: 'assistant', content: 'a finding' }, finish_reason: 'stop' }];
@@ -202,7 +202,7 @@ describe('a job that is not durable', () => {
       }
       return { complete: findings };
     }
-    const job = await queue('research', research, { durable: false }).send('tides');
+    const job = await queue('research', research, { durable: false, failAtCap: false }).send('tides');
     serve();
     assert.deepEqual(await resultOf(job), { partial: ['a finding'] });
   });
