@@ -58,7 +58,7 @@ def test_only_the_first_post_of_the_approver_answers(command, tmp_path):
         )
         with closing(program), browser:
             eventually(lambda: "running" in program.output(), what=program.log_tail)
-            refunds = server.client(run="mail").queue("returns")
+            refunds = server.client(run="mail").agent("returns")
             for choice, result in [("yes", "refunded"), ("no", "declined")]:
                 job = refunds.send(f"<script>{choice}")
                 (question,) = eventually(job.questions, what=program.log_tail)

@@ -314,10 +314,11 @@ def test_forced_shutdown_returns_every_job(worker: Runstate, producer: Runstate,
         context.signal.wait(600)
         return number
 
-    queues = {number: worker.queue(name, (silent, never)[number % 2], attempts=1, lease="10m") for number in range(30)}
+    numbers = range(30)
 
     async def main() -> None:
-        for number, queue in queues.items():
+        for number in numbers:
+            queue = worker.queue(name, (silent, never)[number % 2], attempts=1, lease="10m")
             serving = asyncio.ensure_future(worker.aserve(queues=[queue]))
             await asyncio.sleep(0.03)
             await producer.queue(name).asend(number)
@@ -329,7 +330,7 @@ def test_forced_shutdown_returns_every_job(worker: Runstate, producer: Runstate,
             assert serving.cancelled()
         serving = asyncio.ensure_future(producer.aserve(queues=[producer.queue(name, abs, attempts=1)]))
         # Well before any lease expires.
-        await asyncio.wait_for(asyncio.gather(*map(producer.queue(name).acall, queues)), HANG_SECONDS)
+        await asyncio.wait_for(asyncio.gather(*map(producer.queue(name).acall, numbers)), HANG_SECONDS)
         serving.cancel()
         await asyncio.wait([serving])
 

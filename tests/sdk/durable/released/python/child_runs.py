@@ -22,8 +22,8 @@ async def repeated_send():
 
 
 async def failed_gather():
-    """The run ends between the workers. Only a gather that has failed moves to the new one without another error."""
-    with runstate.use(client.child("audit", deadline="10m")):
+    """The retry returns to the same run."""
+    with runstate.use(client.child("audit")):
         results = await call(checks.gather, checks.agather, ["bad keyless ledger"], need=1)
     return [results, runstate.context().attempt]
 

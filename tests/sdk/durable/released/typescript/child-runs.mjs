@@ -16,9 +16,9 @@ function repeatedSend() {
   });
 }
 
-/** The run ends between the workers. Only a gather that has failed moves to the new one without another error. */
+/** The retry returns to the same run. */
 async function failedGather() {
-  const run = client.child('audit', { deadline: '10m' });
+  const run = client.child('audit');
   return [await use(run, () => checks.gather(['bad keyless ledger'], { need: 1 })), context().attempt];
 }
 
