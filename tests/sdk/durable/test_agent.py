@@ -11,7 +11,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, NonRetryableError, TaskFailedError
 from runstate._operations.durable.history import store
 from runstate._runtime.loop import run_sync
-from tests.sdk.durable.scene import wait_for
+from tests.sdk.durable.scene import until, wait_for
 from tests.sdk.durable.test_child_replay import cancelled_caller, own_timeout, race
 from tests.sdk.support.workers import serving
 
@@ -224,7 +224,7 @@ def test_a_retry_keeps_a_handled_failure_that_a_step_had_seen_first(scene, agent
 def test_a_retry_reopens_a_failure_that_was_raised_after_a_step_of_another_branch(scene, agents):
     async def lead():
         draft = asyncio.ensure_future(agents.queue("buggy"))
-        await asyncio.wait([draft])
+        await until(lambda: draft.done() or not agents.failing)  # only the first run's timing puts the step later
         await scene.act("other work")
         return [await draft, await runstate.areceive("ok")]
 

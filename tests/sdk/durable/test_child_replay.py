@@ -191,22 +191,6 @@ def test_a_retried_race_keeps_its_winner_if_it_begins_during_the_replay_of_anoth
     assert set(scene.effects) == {"slow"}
 
 
-def test_a_retried_job_answers_a_branch_whose_recorded_step_follows_its_failure(scene, agents):
-    async def lead():
-        try:
-            return await asyncio.create_task(agents.queue("buggy"))
-        finally:
-            await scene.act("clean up")
-
-    agents.failing.add("buggy")
-    assert "a bug" in scene.run(lead)
-    agents.failing.clear()
-    with serving(scene.client):
-        agents.queue.job(agents.ids["buggy"]).retry().result(HANG_SECONDS)
-        assert scene.job.retry().result(HANG_SECONDS) == "buggy"
-    assert scene.effects == ["clean up"]
-
-
 def test_a_loser_that_failed_late_does_not_win_after_its_retry(scene, agents):
     async def lead():
         calls = [asyncio.create_task((await agents.queue.asend(name)).aresult()) for name in ("slow", "fast")]

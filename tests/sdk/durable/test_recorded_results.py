@@ -44,52 +44,60 @@ def test_a_retry_keeps_a_failure_that_was_read_while_another_branch_replayed(sce
     assert agents.started == ["buggy"]
 
 
-def test_a_result_that_arrived_during_a_clean_up_keeps_its_place_after_a_retry(scene, agents, caplog):
-    @step
-    async def clean_up():
-        agents.released.add("slow")
-        await until(calls[1].done)
-
-    async def lead():
-        jobs = [await agents.queue.asend(name) for name in ("buggy", "slow")]
-        calls[:] = [asyncio.ensure_future(job.aresult()) for job in jobs]
+@pytest.mark.parametrize("shape", ["except", "finally", "in a branch"])
+def test_a_clean_up_makes_the_failure_of_a_job_final(scene, agents, shape):
+    async def saga():
+        await scene.act("book")
         try:
-            drafts = [await each for each in asyncio.as_completed(calls)]
+            return await agents.queue.acall("buggy")
+        except TaskFailedError:
+            if shape != "finally":
+                await scene.act("release")
+            raise
         finally:
-            await clean_up()
-        scene.effects.append(drafts)
-        await runstate.areceive("ok")
+            if shape == "finally":
+                await scene.act("release")
 
-    calls = []
+    agents.failing.add("buggy")
+    assert "a bug" in scene.run(lambda: asyncio.create_task(saga()) if shape == "in a branch" else saga(), **STUCK)
+    agents.failing.clear()
+    scene.job.retry()
+    assert "This error is final" in scene.finish()
+    assert (scene.effects, agents.started) == (["book", "release"], ["buggy"])
+    scene.job.retry(from_step=1)
+    assert scene.finish() == "buggy"
+    assert scene.effects[2] == "book"
+
+
+def test_the_error_names_the_record_from_which_a_retry_reopens_a_final_failure(scene, agents):
+    async def lead():
+        try:
+            return await agents.queue.acall("buggy")
+        finally:
+            await scene.act("log")
+
+    agents.failing.add("buggy")
+    number = re.search(r"--from-step (\d+)", scene.run(lead))[1]
+    agents.failing.clear()
+    scene.job.retry(from_step=int(number))
+    assert scene.finish() == "buggy"
+
+
+def test_a_retry_reads_a_result_again_that_has_only_followed_a_raised_failure(scene, agents, caplog):
+    async def lead():
+        jobs = [await agents.queue.asend(name) for name in ("buggy", "good")]
+        try:
+            return await asyncio.create_task(jobs[0].aresult())
+        finally:
+            await jobs[1].aresult()
+
     agents.failing.add("buggy")
     assert "a bug" in scene.run(lead)
     agents.failing.clear()
     caplog.clear()
     scene.job.retry()
-    scene.pause()
-    scene.job.send("ok", True)
-    assert scene.finish() is None
-    assert scene.effects == [["slow", "buggy"]] * 2
-    assert not caplog.messages
-
-
-def test_a_retry_that_reopens_a_failure_says_why_it_misses_the_undo_step(scene, agents):
-    async def lead():
-        await scene.act("book")
-        try:
-            return await agents.queue.acall("buggy")
-        except TaskFailedError:
-            await scene.act("release")
-            raise
-
-    agents.failing.add("buggy")
-    assert "a bug" in scene.run(lead, **STUCK)
-    agents.failing.clear()
-    scene.job.retry()
-    assert re.search("The retry has reopened that failure.* If the job has undone earlier steps", scene.finish())
-    scene.job.retry(from_step=1)
     assert scene.finish() == "buggy"
-    assert scene.effects == ["book", "release", "book"]
+    assert not caplog.messages
 
 
 def test_a_race_keeps_its_winner_if_another_branch_waits_for_one_of_its_jobs(scene, agents):

@@ -116,8 +116,8 @@ def after_error(routine: Routine, error: BaseException) -> bool:
             routine.results.after_error(error, is_refusal=is_refusal, is_early=is_early)
             if isinstance(error, RetryLater) and not is_early:
                 polls.begin(execution.store, routine.numbers)
-            if not ends_attempt(error):
-                passing_errors.doubt(routine, error)
+            failures = [] if ends_attempt(error) else passing_errors.find_causes(routine, error)
+            passing_errors.doubt(routine, failures + routine.results.followed_failures(error))
     except RunstateError as full:
         execution.end.stop(full)
         return True

@@ -56,15 +56,20 @@ describe("a retry after a child's failure", { concurrency: true }, () => {
     });
   }
 
-  test('reopens it if the lead has thrown it after a step', async (scene) => {
+  test('reopens it if the lead has thrown it after a step of another branch', async (scene) => {
     const { queue, failing } = subAgents(scene);
     failing.add('buggy');
-    const lead = () => queue('buggy').finally(() => scene.act('cleanup'));
+    const lead = async () => {
+      const draft = queue('buggy');
+      await Promise.allSettled([scene.work('other', 0), failing.size > 0 && draft]); // only the first run waits
+      await scene.act('other work');
+      return draft;
+    };
     assert.match(await scene.run(lead), /a bug/);
     failing.clear();
     await scene.server.advance(1);
     await scene.job.retry();
-    assert.deepEqual([await scene.finish(), scene.effects], ['buggy', ['cleanup']]);
+    assert.deepEqual([await scene.finish(), scene.effects], ['buggy', ['other work']]);
   });
 });
 

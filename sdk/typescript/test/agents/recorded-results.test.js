@@ -34,42 +34,39 @@ describe('a retry', { concurrency: true }, () => {
     assert.deepEqual([await scene.finish(), started], ['own draft', ['buggy']]);
   });
 
-  test('keeps the place of a result that arrived during a clean-up', async (scene) => {
-    const { queue, failing, released } = subAgents(scene);
+  for (const shape of ['catch', 'finally', 'catch in a branch']) {
+    test(`keeps the failure of a job after a clean-up in ${shape}`, async (scene) => {
+      const { queue, failing, started } = subAgents(scene);
+      const lead = async () => {
+        await Promise.all([scene.act('book'), shape === 'catch in a branch' && scene.work('other', 0)]);
+        if (shape === 'finally') return queue('buggy').finally(() => scene.act('release'));
+        return queue('buggy').catch(async (error) => {
+          await scene.act('release');
+          throw error;
+        });
+      };
+      failing.add('buggy');
+      assert.match(await scene.run(lead, STUCK), /a bug/);
+      failing.clear();
+      await scene.job.retry();
+      assert.match(await scene.finish(), /This error is final/);
+      assert.deepEqual([scene.effects, started], [['book', 'release'], ['buggy']]);
+      await scene.job.retry({ fromStep: 1 });
+      assert.deepEqual([await scene.finish(), scene.effects[2]], ['buggy', 'book']);
+    });
+  }
+
+  test('reads a result again that has only followed a thrown failure', async (scene) => {
+    const { queue, failing } = subAgents(scene);
     const lead = async () => {
-      const jobs = [await queue.send('buggy'), await queue.send('slow')];
-      const drafts = [];
-      const calls = jobs.map(async (job) => drafts.push(await job.result()));
-      await Promise.all(calls).finally(step(() => released.add('slow') && calls[1], { name: 'clean up' }));
-      scene.effects.push(drafts);
-      await receive('ok');
+      const [buggy, good] = await Promise.all([queue.send('buggy'), queue.send('good')]);
+      return buggy.result().finally(() => good.result());
     };
     failing.add('buggy');
     assert.match(await scene.run(lead), /a bug/);
     failing.clear();
     await scene.job.retry();
-    await scene.pause();
-    await scene.job.send('ok', true);
-    assert.equal(await scene.finish(), null);
-    assert.deepEqual(scene.effects, Array(2).fill(['slow', 'buggy']));
-  });
-
-  test('says why it misses the undo step after a failure that it has reopened', async (scene) => {
-    const { queue, failing } = subAgents(scene);
-    const lead = async () => {
-      await scene.act('book');
-      return queue('buggy').catch(async (error) => {
-        await scene.act('release');
-        throw error;
-      });
-    };
-    failing.add('buggy');
-    assert.match(await scene.run(lead, { ...STUCK }), /a bug/);
-    failing.clear();
-    await scene.job.retry();
-    assert.match(await scene.finish(), /The retry has reopened that failure.* If the job has undone earlier steps/);
-    await scene.job.retry({ fromStep: 1 });
-    assert.deepEqual([await scene.finish(), scene.effects], ['buggy', ['book', 'release', 'book']]);
+    assert.equal(await scene.finish(), 'buggy');
   });
 });
 

@@ -79,15 +79,6 @@ describe('a replay', () => {
 });
 
 describe('a retry', () => {
-  test('reopens a child whose failure a step follows', async (scene) => {
-    const child = research(Object.assign(scene, { isDown: true }));
-    assert.match(await scene.run(() => child('tides').finally(() => scene.act('log')), { attempts: 1 }), /outage$/);
-    scene.isDown = false;
-    await scene.server.advance(1);
-    await scene.job.retry();
-    assert.deepEqual([await scene.finish(), scene.effects], [NOTES, ['research', 'log', 'research']]);
-  });
-
   for (const [when, recordsFrom] of [
     ['after', 1],
     ['before', 3],

@@ -179,22 +179,6 @@ describe('a replay', { concurrency: true }, () => {
     assert.deepEqual(new Set(scene.effects), new Set(['slow']));
   });
 
-  test('gives the result of a retried job to a branch whose recorded step follows its failure', async (scene) => {
-    const { queue, failing, ids } = subAgents(scene);
-    const lead = async () => {
-      await Promise.all([scene.work('a', 0), scene.work('b', 0)]);
-      return queue('buggy').finally(() => scene.act('clean up'));
-    };
-    failing.add('buggy');
-    await serve(scene, lead, { attempts: 1 });
-    await reaches(scene.job, 'failed');
-    failing.clear();
-    await (await queue.job(ids.buggy).retry()).result();
-    await scene.job.retry();
-    assert.equal(await result(scene), 'buggy');
-    assert.deepEqual(scene.effects, ['clean up']);
-  });
-
   test('keeps the winner of a race whose loser failed late, after both were retried', async (scene) => {
     const { queue, released, ids } = subAgents(scene);
     const lead = async () => {

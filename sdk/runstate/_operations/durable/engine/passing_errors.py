@@ -7,23 +7,33 @@ Hold the store's lock.
 
 from __future__ import annotations
 
-from runstate._operations.consuming.verdicts import causes_of
-from runstate._operations.durable.history.rules import HANDLER
+from contextlib import suppress
+
+from runstate._operations.consuming.verdicts import causes_of, follows_failed_job
+from runstate._operations.durable.history.rules import HANDLER, Record
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.warnings.divergence import repair_advice
+from runstate.errors import NonRetryableError
 
 
-def doubt(routine: Routine, error: BaseException) -> None:
-    """Note the failures that may be the cause of a routine's error."""
-    store = routine.execution.store
-    if not routine.has_branches:  # without branches, every later call depends on the error
-        return
+def find_causes(routine: Routine, error: BaseException) -> list[Record]:
+    """Return the failed steps and model calls that may be the cause of an error in a routine with branches."""
+    if not routine.has_branches:
+        return []
     causes = {id(each) for each in causes_of(error, implicit=False)}
     failures = [outcome for raised, outcome in routine.errors if id(raised) in causes]
+    if failures or follows_failed_job(error):
+        return failures
     # A provider's client makes its own error of a response.
-    if not failures and (call := store.history.uncured_failure(routine.number)) is not None:
-        failures = [call]
-    if numbers := sorted({each.number for each in failures} - store.history.listed_in(routine.number, "keeps")):
+    call = routine.execution.store.history.uncured_failure(routine.number)
+    return [] if call is None else [call]
+
+
+def doubt(routine: Routine, failures: list[Record]) -> None:
+    """Note the failures that a routine has raised. Without branches, every later call depends on them."""
+    store = routine.execution.store
+    numbers = sorted({each.number for each in failures} - store.history.listed_in(routine.number, "keeps"))
+    if numbers and routine.has_branches:
         store.append("note", routine.number, {"doubts": numbers})
     elif failures and routine.number == HANDLER:
         first = min(each.ends or each.number for each in failures)
@@ -32,10 +42,14 @@ def doubt(routine: Routine, error: BaseException) -> None:
 
 
 def discard_doubted(routine: Routine) -> None:
-    """Call this before a new call, when the replay has ended without those failures."""
+    """Call this before a live call. If the replay has ended without those failures, nothing needs them."""
     store = routine.execution.store
-    while routine.replay.doubted:
+    while routine.replay.doubted and routine.replay.awaited is None:
         failure = routine.replay.doubted.pop()
-        store.discard([failure])
+        if failure.kind == "note":  # which still stands in for its job, if that has been deleted
+            with suppress(NonRetryableError):  # a full history fails at its next call
+                store.append("note", routine.number, {"voids": [failure.number]})
+        else:
+            store.discard([failure])
         if failure.ends:
             store.discard_tails(store.history.to_discard(failure.ends))

@@ -15,7 +15,6 @@ from runstate._operations.durable.warnings.divergence import (
     NO_MODEL_CALL,
     describe,
     explain,
-    repair_advice,
 )
 from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import in_a_loop
@@ -56,12 +55,6 @@ def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) ->
             f"did not repeat that call. {' '.join([cause, *hints])}"
         )
         return Restart(f"it did not repeat {describe(tail[0])}")
-    if call.execution.check is None and routine.replay.follows_reopened_failure(awaited):
-        return DivergedError(
-            f"the handler did not repeat {describe(awaited)}, which had followed the failure of a job that it waited "
-            f"for. The retry has reopened that failure, so the handler now takes another path. {cause} "
-            f"{repair_advice(call.execution.task_id, awaited.ends or awaited.number)}"
-        )
     has_model_call = any(each.kind == "model" for each in store.history.records_with("key"))
     if not (has_model_call or cause == CHANGED_QUESTION):
         hints.insert(0, NO_MODEL_CALL)

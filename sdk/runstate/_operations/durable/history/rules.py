@@ -114,7 +114,7 @@ class History:
     def doubted_in(self, routine: int) -> list[Record]:
         """Return the errors that a routine has raised, unless a replay has shown that a later call needs them."""
         numbers = self.listed_in(routine, "doubts") - self.listed_in(routine, "keeps")
-        return [each for each in self.records_in(routine) if each.number in numbers] if numbers else []
+        return [each for each in self.valid_in(routine) if each.number in numbers] if numbers else []
 
     def last_start(self, routine: int) -> int:
         """Return the number of a routine's last step or wait, or 0."""
@@ -260,7 +260,6 @@ class Replay:
         doubted: The errors that this pass withholds, so that their calls run again.
         unclaimed: The records that no call may come for, and whose turns therefore pass by themselves.
         guesses: The starts that it has given to calls which lack some of their traits.
-        reopened_at: While a failed job runs again, the record from whose turn on new results may return.
     """
 
     def __init__(self, history: History, routine: int) -> None:
@@ -268,18 +267,8 @@ class Replay:
         self._routine = routine
         self.doubted = history.doubted_in(routine)
         records = [each for each in history.valid_in(routine) if each not in self.doubted]
-        last_start = history.last_start(routine)
-        self._reopenings = [each for each in records if "reopens" in each.body and each.number > last_start]
-        self.unclaimed = set(self._reopenings)
-        due = [each for each in records if each.takes_turn or each in self.unclaimed]
-        self._due = OrderedDict((each.number, each) for each in due)
-        # The calls that followed a raised failure, such as a clean-up, now follow the results that come in its place.
-        # Only the last reopening counts, because it can be of an earlier failure than the one before it.
-        since = max((each.number for each in self._reopenings), default=_NUMBERS)
-        self.reopened_at = next((each for each in reversed(due) if each.number >= since and "turn" in each.body), None)
-        later = due[due.index(self.reopened_at) + 1 :] if self.reopened_at else []
-        self._overtaking = OrderedDict((each.number, each) for each in later if each.kind == "note" and each.takes_turn)
-        self._pass_unclaimed()
+        self.unclaimed: set[Record] = set()
+        self._due = OrderedDict((each.number, each) for each in records if each.takes_turn)
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
         identities = {each: key.partition("#")[0] for key, each in self._by_key.items()}
         self._identities = set(identities.values())
@@ -364,22 +353,7 @@ class Replay:
     def is_next(self, record: Record | None) -> bool:
         """Return whether a record may be returned now or, for None, whether a live call may start."""
         awaited = self.awaited
-        return awaited is None or (record is not None and (record.place <= awaited.place or record is self.overtaking))
-
-    @property
-    def overtaking(self) -> Record | None:
-        """The result of a job that may return before the awaited record, because a failure has been reopened."""
-        return next(iter(self._overtaking.values())) if self._overtaking and self.is_reopened else None
-
-    @property
-    def is_reopened(self) -> bool:
-        """Whether the replay has come to the place of a reopened failure."""
-        awaited = self.awaited
-        return self.reopened_at is not None and (awaited is None or self.reopened_at.place <= awaited.place)
-
-    def follows_reopened_failure(self, record: Record) -> bool:
-        """Return whether a record came after a failure of another job, which this pass no longer gets."""
-        return any(note.place < record.place for note in self._reopenings)
+        return awaited is None or (record is not None and record.place <= awaited.place)
 
     def turn_field(self) -> dict[str, int]:
         """Return the field that places a new note before the awaited record, if there is one."""
@@ -405,14 +379,9 @@ class Replay:
     def note_returned(self, record: Record) -> list[Record]:
         """Pass a record's turn on. Return the unclaimed records whose turns have passed with it."""
         self._due.pop(record.number, None)
-        self._overtaking.pop(record.number, None)
-        return self._pass_unclaimed()
-
-    def _pass_unclaimed(self) -> list[Record]:
         passed = []
         while (record := self.awaited) is not None and record in self.unclaimed:
             passed.append(self._due.pop(record.number))
-            self._overtaking.pop(record.number, None)
         return passed
 
     def to_discard_if_stuck(self) -> list[Record]:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Any
 
-from runstate._operations.durable.history.rules import FORMAT, HANDLER, STARTS, History, Record, timeouts_of
+from runstate._operations.durable.history.rules import FORMAT, HANDLER, STARTS, History, Record, Replay, timeouts_of
 
 NEVER = 1_000_000  # exceeds the number of any record
 # Beyond either, the worker of a plain queue wrote no further notes on other jobs.
@@ -133,6 +133,19 @@ def read(records: Sequence[Record], imported: Collection[int]) -> tuple[list[Rec
     bodies = notes.translate()
     translated = [replace(each, body=bodies[each.number]) if each.number in bodies else each for each in old]
     return [*translated, *new], Origin(origin.format, old[-1].number, notes.unsent_ids(imported))
+
+
+def after_reopening(history: History, routine: int, replay: Replay) -> Record | None:
+    """Return the record before which the waits for jobs must return, if a worker of format 5 has reopened a failure.
+
+    It did so even after a clean-up step, which a replay then reaches only through the new result.
+    """
+    notes = history.notes_in(routine, "reopens")
+    if not notes or notes[-1].number < history.last_start(routine):
+        return None
+    valid = history.valid_in(routine)
+    place = max(each.place for each in valid if each.number >= notes[-1].number and "turn" in each.body)
+    return next((each for each in valid if each.place > place and replay.find_due(each.number)), None)
 
 
 def _first_format(old: Sequence[Record]) -> int:

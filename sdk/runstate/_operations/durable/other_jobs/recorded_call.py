@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.engine import gate, turns
+from runstate._operations.durable.engine import gate, passing_errors, turns
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.rules import Record, timeouts_of
@@ -211,6 +211,8 @@ class RecordedCall:
                 gate.refuse_if_ended(call)
                 if call.execution.check is not None:
                     await turns.stop_checking(call)
+            with self._store.lock:
+                passing_errors.discard_doubted(self._routine)
             with self._contending() if self._results.gaps.exist else nullcontext():
                 found = await self._look_up()
                 with self._routine.busy_with():

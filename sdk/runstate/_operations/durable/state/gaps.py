@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from runstate._operations.durable.history.rules import Record, Replay
 from runstate._operations.durable.history.store import Store
+from runstate._operations.durable.history.upcast import after_reopening
 from runstate.signals import Flag
 
 
@@ -52,11 +53,12 @@ class Gaps:
         self._routine = routine
         self._replay = replay
         self._not_before = {job: at for each in records for job, at in each.body.get("notBefore", {}).items()}
+        self._after_reopening = after_reopening(store.history, routine, replay)
         self._contenders: list[Contender] = []
 
     def live_from(self, job: str) -> Record | None:
         """Return the record in whose turn a wait may read its job. None is the end of the replay."""
-        return self._replay.due_after(self._not_before.get(job, 0))
+        return self._replay.due_after(self._not_before.get(job, 0)) if self.exist else self._after_reopening
 
     def close(self) -> None:
         """Note that there are none any more, if this pass has been through all old records."""

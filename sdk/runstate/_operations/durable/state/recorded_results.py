@@ -77,7 +77,7 @@ class RecordedResults:
         self._endings: defaultdict[str, list[Record]] = defaultdict(list)
         self._misses: defaultdict[str, list[Record]] = defaultdict(list)
         self._unwritten: dict[str, _Misses] = {}
-        valid = store.history.valid_in(routine)
+        valid = [each for each in store.history.valid_in(routine) if each not in replay.doubted]
         for note in valid:
             self._index(note)
         endings = store.history.notes_in(routine, "awaits")
@@ -134,7 +134,8 @@ class RecordedResults:
 
     def live_from(self, name: str) -> Record | None:
         """Return the record in whose turn a wait without an ending may read its job. None is the end of the replay."""
-        return self.gaps.live_from(name) if self.gaps.exist else self._replay.reopened_at
+        is_withheld = any(each.body.get("awaits") == name for each in self._replay.doubted)
+        return None if is_withheld else self.gaps.live_from(name)
 
     def is_handled(self, ending: Record) -> bool:
         """Return whether a step or a wait has followed an ending, so that a replay must get it again."""
@@ -201,11 +202,9 @@ class RecordedResults:
         return note
 
     def is_out_of_turn(self, note: Record) -> bool:
-        """Return whether a note that returns now has overtaken a record, or must get a turn that it lacks."""
-        if note is self._replay.awaited:
-            return False
+        """Return whether an upcast note that returns now must get a turn that it lacks."""
         is_unplaced = "unplaced" in note.body and self._has_branches() and self.is_valid(note)
-        return is_unplaced or note is self._replay.overtaking
+        return is_unplaced and note is not self._replay.awaited
 
     def move_here(self, note: Record, **changes: Any) -> Record:
         """Replace a note that has returned out of turn, so that it always returns at this place. Return its copy."""
@@ -239,14 +238,22 @@ class RecordedResults:
             self._unindex(failure)
             self._store.discard([failure])
 
+    def _raised(self, error: BaseException) -> list[Record]:
+        return [note for task_id in failed_job_ids(error) for note in self.failures.get(task_id or "", ())]
+
+    def followed_failures(self, error: BaseException) -> list[Record]:
+        """Return the failures that have caused an error, and that a step or a wait has followed."""
+        return list(filter(self.is_handled, self._raised(error)))
+
     def after_error(self, error: BaseException, *, is_refusal: bool, is_early: bool) -> None:
-        """Let the next pass wait again for the failures that the routine has raised, and after its last timeouts."""
+        """Let the next pass wait again for the raised failures and the timeouts that nothing has followed."""
         history = self._store.history
         number = self._routine
-        if raised := [note for task_id in failed_job_ids(error) for note in self.failures.get(task_id or "", ())]:
-            first = min(raised, key=lambda note: note.place)
-            body = {"voids": sorted({note.number for note in raised}), "reopens": True}
-            self._store.append("note", number, body | {"turn": first.body.get("turn", first.number)})
+        if raised := [note for note in self._raised(error) if not self.is_handled(note)]:
+            first = min(note.place for note in raised)
+            # The routine may come to its later waits only through such a failure.
+            later = [each for each in history.notes_in(number, "ordered") if each.takes_turn and each.place > first]
+            self._store.append("note", number, {"voids": sorted({note.number for note in raised + later})})
         if is_refusal:
             return
         receipts = (each.number for each in history.records_in(number) if each.receives)

@@ -402,7 +402,7 @@ class Routine:
             for record in records:
                 self.execution.note_progress()
                 passed = replay.note_returned(record)
-                for each in (record, *passed, replay.awaited, *filter(None, [replay.overtaking])):
+                for each in (record, *passed, replay.awaited):
                     if (turn := self.waiting.pop(each, None)) is not None:
                         turn.set()
 

@@ -5,7 +5,7 @@ import { RetryLater } from '../consuming/delays.js';
 import { classify, type Verdict } from '../consuming/verdicts.js';
 import { failureText, shorten } from './history/content.js';
 import { findUnread } from './engine/early-errors.js';
-import { doubt } from './engine/passing-errors.js';
+import { doubt, findCauses } from './engine/passing-errors.js';
 import { beginPolls, undoPolls } from './state/polls.js';
 import { Interrupted, type Region, regions } from './state/regions.js';
 import { type Execution, OTHER_JOBS, type Routine, routines } from './state/routines.js';
@@ -109,7 +109,8 @@ export function afterError(routine: Routine, error: unknown): boolean {
   try {
     routine.results.afterError(error, { isRefusal, isEarly });
     if (error instanceof RetryLater && !isEarly) beginPolls(store, routine.numbers);
-    if (!endsAttempt(error)) doubt(routine, error);
+    const failures = endsAttempt(error) ? [] : findCauses(routine, error);
+    doubt(routine, [...failures, ...routine.results.followedFailures(error)]);
     return false;
   } catch (full) {
     end.stop(full);

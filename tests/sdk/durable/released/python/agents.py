@@ -1,10 +1,11 @@
 """Scenarios of jobs that began under `runstate.agent`, whose histories have format 5."""
 
 from models import ask, open_stream
-from modes import call, native, step
+from modes import call, native, sleep, step, together
 from scenario import (
     HANG_SECONDS,
     PHASE,
+    POLL_SECONDS,
     Scenario,
     act,
     approval,
@@ -104,13 +105,23 @@ async def handled_failure():
 
 
 async def raised_failure():
-    """A step follows the failure, so only the note that it was raised lets the retry reopen the child."""
-    try:
-        outcome = await call(checks, checks.acall, "bad card")
-    except runstate.TaskFailedError:
+    """Another branch's step follows the failure, so only the note that it was raised lets the retry reopen it."""
+    failures = []
+
+    async def check():
+        try:
+            return await call(checks, checks.acall, "bad card")
+        except runstate.TaskFailedError as error:
+            failures.append(error)
+
+    async def log():
+        while PHASE == "park" and not failures:
+            await sleep(POLL_SECONDS)
         await act("log the check")
-        raise
-    await act("log the check")
+
+    outcome, _ = await together(check(), log())
+    if failures:
+        raise failures[0]
     return outcome
 
 

@@ -5,8 +5,8 @@ from contextlib import suppress
 
 from children import followers
 from modes import BLOCKING, call, sleep, step, together
-from scenario import PHASE, POLL_SECONDS, STOPPED, Scenario, act, client, effect, queue, stop, wait_state, wait_until
-from subagents import recorded_order, result_of, send
+from scenario import PHASE, POLL_SECONDS, Scenario, act, client, effect, queue, stop
+from subagents import recorded_order, result_of
 
 import runstate
 
@@ -84,38 +84,8 @@ async def missed_result():
     return [*seen, await result_of(job)]
 
 
-async def placed_results():
-    """A retry has reopened the failure, so both results come before the clean-up, although their notes follow it."""
-    flaky = await invite("flaky offer")
-    late = await send("late offer")
-    order = []
-
-    async def follow(name, job):
-        await result_of(job)
-        order.append(name)
-
-    async def follow_and_clean_up():
-        try:
-            await follow("flaky", flaky)
-        finally:
-            await call(late.send, late.asend, "approval", "approved")
-            while "late" not in order:
-                await sleep(POLL_SECONDS)
-            await act("close the auction")
-
-    await together(follow_and_clean_up(), follow("late", late))
-    return sorted(order) if BLOCKING else order  # threads wake in no reliable order
-
-
-def retry_and_stop(job):
-    first_id = job.id
-    wait_state(job, "failed")
-    job.retry()
-    wait_until(lambda: first_id in STOPPED)
-
-
-def raced(before, **fields):
-    return Scenario(before, in_step=False, queue="former agents", **fields)
+def raced(before):
+    return Scenario(before, in_step=False, queue="former agents")
 
 
 SCENARIOS = {
@@ -123,5 +93,4 @@ SCENARIOS = {
     "agent's open race": Scenario(pause=open_race, queue="former agents"),
     "agent's parallel fallbacks": raced(parallel_fallbacks),
     "agent's missed result": raced(missed_result),
-    "results that a retry has placed": raced(placed_results, park=retry_and_stop),
 }

@@ -88,13 +88,12 @@ async function handledFailure() {
   return outcome;
 }
 
-/** A step follows the failure, so only the note that it was thrown lets the retry reopen the child. */
+/** Another branch's step follows the failure, so only the note that it was thrown lets the retry reopen the child. */
 async function raisedFailure() {
-  try {
-    return await checks('bad card');
-  } finally {
-    await act('log the check');
-  }
+  const outcome = checks('bad card');
+  await Promise.allSettled([act('open the log'), PHASE === 'park' && outcome]);
+  await act('log the check');
+  return outcome;
 }
 
 const buyReport = client.budget('reports', (topic) => effect(`buy a report on ${topic}`), {

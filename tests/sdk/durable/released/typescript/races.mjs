@@ -2,8 +2,8 @@
 
 import { NonRetryableError, NotFoundError, step, TaskFailedError, TimeoutError } from 'runstate-cluster-sdk';
 import { followers } from './children.mjs';
-import { act, effect, PHASE, queue, scenario, stop, stopped, waitState, waitUntil } from './scenario.mjs';
-import { analysts, recordedOrder, resultOrTimeout } from './subagents.mjs';
+import { act, effect, PHASE, queue, scenario, stop } from './scenario.mjs';
+import { recordedOrder, resultOrTimeout } from './subagents.mjs';
 
 const rejected = new Set(); // names
 
@@ -70,38 +70,11 @@ async function missedResult() {
   return [...seen, await job.result()];
 }
 
-/** A retry has reopened the failure, so both results come before the clean-up, although their notes follow it. */
-async function placedResults() {
-  const flaky = await bidders.send('flaky offer');
-  const late = await analysts.send('late offer');
-  const order = [];
-  const follow = (name, job) => job.result().then(() => order.push(name));
-  async function followAndCleanUp() {
-    try {
-      await follow('flaky', flaky);
-    } finally {
-      await late.send('approval', 'approved');
-      await waitUntil(() => order.includes('late'));
-      await act('close the auction');
-    }
-  }
-  await Promise.all([followAndCleanUp(), follow('late', late)]);
-  return order;
-}
-
-async function retryAndStop(job) {
-  const firstId = job.id;
-  await waitState(job, 'failed');
-  await job.retry();
-  await waitUntil(() => stopped.has(firstId));
-}
-
-const raced = (before, fields) => scenario({ before, inStep: false, queue: 'former agents', ...fields });
+const raced = (before) => scenario({ before, inStep: false, queue: 'former agents' });
 
 export default {
   "agent's race": raced(() => recordedOrder('racing ')),
   "agent's open race": scenario({ pause: openRace, queue: 'former agents' }),
   "agent's parallel fallbacks": raced(parallelFallbacks),
   "agent's missed result": raced(missedResult),
-  'results that a retry has placed': raced(placedResults, { park: retryAndStop }),
 };

@@ -5,32 +5,41 @@
  * it withholds the error. If it repeats all other records, none has needed it. If it is stuck, stuck.ts keeps the error.
  */
 
-import { causesOf } from '../../consuming/verdicts.js';
+import { causesOf, followsFailedJob } from '../../consuming/verdicts.js';
 import type { Routine } from '../state/routines.js';
-import { HANDLER } from '../history/rules.js';
+import { HANDLER, type HistoryRecord } from '../history/rules.js';
 import { repairAdvice } from '../warnings/divergence.js';
 
-/** Notes the failures that may be the cause of a routine's error. */
-export function doubt(routine: Routine, error: unknown): void {
-  const { job, store } = routine.execution;
-  // Without branches, every later call depends on the error.
-  if (!routine.hasBranches) return;
+/** Returns the failed steps and model calls that may be the cause of an error in a routine with branches. */
+export function findCauses(routine: Routine, error: unknown): HistoryRecord[] {
+  if (!routine.hasBranches) return [];
   const outcomes = causesOf(error).flatMap((cause) => routine.errors.get(cause) ?? []);
+  if (outcomes.length > 0 || followsFailedJob(error)) return outcomes;
   // A provider's client makes its own error of a response.
-  const failures = outcomes.length > 0 ? outcomes : [store.history.uncuredFailure(routine.number) ?? []].flat();
+  const call = routine.execution.store.history.uncuredFailure(routine.number);
+  return call ? [call] : [];
+}
+
+/** Notes the failures that a routine has thrown. Without branches, every later call depends on them. */
+export function doubt(routine: Routine, failures: readonly HistoryRecord[]): void {
+  const { job, store } = routine.execution;
   const kept = store.history.listedIn(routine.number, 'keeps');
   const doubts = failures.map(({ number }) => number).filter((number) => !kept.has(number));
-  if (doubts.length > 0) store.appendNote(routine.number, { doubts });
+  if (doubts.length > 0 && routine.hasBranches) store.appendNote(routine.number, { doubts });
   else if (failures.length > 0 && routine.number === HANDLER) {
     const first = Math.min(...failures.map(({ ends, number }) => ends || number));
     job.remedy = `This error is final, because a later call depends on it. ${repairAdvice(job.taskId!, first)}`;
   }
 }
 
-/** Call this before a new call, when the replay has ended without those failures. */
-export function discardDoubted({ replay, execution: { store } }: Routine): void {
+/** Call this before a live call. If the replay has ended without those failures, nothing needs them. */
+export function discardDoubted({ number, replay, execution: { store } }: Routine): void {
+  if (replay.awaited) return;
   for (const failure of replay.doubted.splice(0)) {
-    store.discard([failure]);
+    const voids = [failure.number];
+    // A note still stands in for its job, if that has been deleted. A full history fails at its next call.
+    if (failure.kind !== 'note') store.discard([failure]);
+    else if (store.hasRoomFor({ voids })) store.appendNote(number, { voids });
     if (failure.ends) store.discardTails(store.history.toDiscard(failure.ends));
   }
 }

@@ -6,7 +6,7 @@ import { otherBuilds } from '../state/builds.js';
 import { undoPolls } from '../state/polls.js';
 import { Restart } from '../state/restarts.js';
 import type { NotedCall, Routine } from '../state/routines.js';
-import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL, repairAdvice } from '../warnings/divergence.js';
+import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL } from '../warnings/divergence.js';
 
 const NEEDS_OLD_CODE =
   'restore it and retry the job, which keeps its answers. With RUNSTATE_BUILD, a job waits for its old code instead ' +
@@ -45,13 +45,6 @@ export function endStuckReplay(routine: Routine, call: NotedCall | undefined): E
         `that call. ${[cause, ...hints].join(' ')}`,
     );
     return new Restart(`it did not repeat ${describe(tail[0])}`);
-  }
-  if (!check && replay.followsReopenedFailure(awaited)) {
-    return new DivergedError(
-      `the handler did not repeat ${describe(awaited)}, which had followed the failure of a job that it waited for. ` +
-        `The retry has reopened that failure, so the handler now takes another path. ${cause} ` +
-        repairAdvice(job.taskId!, awaited.ends ?? awaited.number),
-    );
   }
   const hasModelCall = store.history.recordsWith('key').some(({ kind }) => kind === 'model');
   if (!(hasModelCall || cause === CHANGED_QUESTION)) hints.unshift(NO_MODEL_CALL);

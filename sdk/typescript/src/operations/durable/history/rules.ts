@@ -116,7 +116,7 @@ function isCurable(body: Body): boolean {
 }
 
 /** Returns whether a replay returns a record in the order of the history. */
-function takesTurn({ kind, body }: HistoryRecord): boolean {
+export function takesTurn({ kind, body }: HistoryRecord): boolean {
   return kind === 'note' ? body.ordered === true : !('withdrawn' in body);
 }
 
@@ -172,7 +172,7 @@ export class History {
   doubtedIn(routine: number): HistoryRecord[] {
     const doubted = this.listedIn(routine, 'doubts');
     const kept = this.listedIn(routine, 'keeps');
-    return this.recordsIn(routine).filter(({ number }) => doubted.has(number) && !kept.has(number));
+    return this.validIn(routine).filter(({ number }) => doubted.has(number) && !kept.has(number));
   }
 
   /** Returns the number of a routine's last step or wait, or 0. */
@@ -312,16 +312,12 @@ export class Replay {
   /** The errors that this pass withholds, so that their calls run again. */
   readonly doubted: HistoryRecord[];
   /** The records that no call may come for, and whose turns therefore pass by themselves. */
-  readonly unclaimed: Set<HistoryRecord>;
-  /** While a failed job runs again, the record from whose turn on new results may return. */
-  readonly reopenedAt: HistoryRecord | undefined;
+  readonly unclaimed = new Set<HistoryRecord>();
   /** The starts that it has given to calls which lack some of their traits. */
   readonly guesses = new Guesses();
-  readonly #overtaking: Set<HistoryRecord>;
   readonly #history: History;
   readonly #routine: number;
   readonly #tail: Set<HistoryRecord>;
-  readonly #reopenings: readonly HistoryRecord[];
   readonly #due = new Map<number, HistoryRecord>();
   readonly #byKey = new Map<string, HistoryRecord>();
   readonly #byConversation = new Map<string, HistoryRecord>();
@@ -337,20 +333,9 @@ export class Replay {
     this.#tail = new Set(history.tail(routine));
     this.doubted = history.doubtedIn(routine);
     const records = history.validIn(routine).filter((record) => !this.doubted.includes(record));
-    const lastStart = history.lastStart(routine);
-    this.#reopenings = records.filter(({ number, body }) => 'reopens' in body && number > lastStart);
-    this.unclaimed = new Set(this.#reopenings);
-    const due = records.filter((record) => takesTurn(record) || this.unclaimed.has(record));
-    for (const record of due) this.#due.set(record.number, record);
-    // The calls that followed a thrown failure, such as a clean-up, now follow the results that come in its place.
-    // Only the last reopening counts, because it can be of an earlier failure than the one before it.
-    const since = Math.max(...this.#reopenings.map(({ number }) => number));
-    this.reopenedAt = since > 0 ? due.findLast(({ number, body }) => number >= since && 'turn' in body) : undefined;
-    const later = this.reopenedAt ? due.slice(due.indexOf(this.reopenedAt) + 1) : [];
-    this.#overtaking = new Set(later.filter((record) => record.kind === 'note' && takesTurn(record)));
-    this.#passUnclaimed();
     for (const record of records) {
       const { body } = record;
+      if (takesTurn(record)) this.#due.set(record.number, record);
       if (body.key !== undefined) this.#byKey.set(body.key, record);
       for (const [field, noteField] of CONVERSATIONS) {
         if (body[field] !== undefined) this.#byConversation.set(body[field], record);
@@ -452,19 +437,7 @@ export class Replay {
   isNext(record: HistoryRecord | undefined): boolean {
     const { awaited } = this;
     if (awaited === undefined) return true;
-    return record !== undefined && (placeOf(record) <= placeOf(awaited) || record === this.overtaking);
-  }
-
-  /** The result of a job that may return before the awaited record, because a failure has been reopened. */
-  get overtaking(): HistoryRecord | undefined {
-    const { awaited, reopenedAt } = this;
-    const isReopened = reopenedAt && (awaited === undefined || placeOf(reopenedAt) <= placeOf(awaited));
-    return isReopened ? this.#overtaking.values().next().value : undefined;
-  }
-
-  /** Returns whether a record came after a failure of another job, which this pass no longer gets. */
-  followsReopenedFailure(record: HistoryRecord): boolean {
-    return this.#reopenings.some((note) => placeOf(note) < placeOf(record));
+    return record !== undefined && placeOf(record) <= placeOf(awaited);
   }
 
   /** Returns the field that places a new note before the awaited record, if there is one. */
@@ -496,16 +469,10 @@ export class Replay {
   /** Passes a record's turn on. Returns the unclaimed records whose turns have passed with it. */
   noteReturned(record: HistoryRecord): HistoryRecord[] {
     this.#due.delete(record.number);
-    this.#overtaking.delete(record);
-    return this.#passUnclaimed();
-  }
-
-  #passUnclaimed(): HistoryRecord[] {
     const passed = [];
-    for (let record = this.awaited; record && this.unclaimed.has(record); record = this.awaited) {
-      this.#due.delete(record.number);
-      this.#overtaking.delete(record);
-      passed.push(record);
+    for (let next = this.awaited; next && this.unclaimed.has(next); next = this.awaited) {
+      this.#due.delete(next.number);
+      passed.push(next);
     }
     return passed;
   }

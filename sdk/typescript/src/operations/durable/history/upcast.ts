@@ -9,7 +9,7 @@
  */
 
 import type { Task } from '../../tasks.js';
-import { type Body, FORMAT, History, type HistoryRecord, isStart, timeoutsOf } from './rules.js';
+import { type Body, FORMAT, History, type HistoryRecord, isStart, placeOf, type Replay, timeoutsOf } from './rules.js';
 
 const NEVER = 1_000_000; // exceeds the number of any record
 // Beyond either, the worker of a plain queue wrote no further notes on other jobs.
@@ -116,6 +116,19 @@ export function upcast(
     records: records.map((each) => ({ ...each, body: bodies.get(each.number) ?? each.body })),
     origin: new Origin(origin.format, old.at(-1)!.number, notes.unsentIds(imported)),
   };
+}
+
+/**
+ * Returns the record before which the waits for jobs must return, if a worker of format 5 has reopened a failure.
+ *
+ * It did so even after a clean-up step, which a replay then reaches only through the new result.
+ */
+export function afterReopening(history: History, routine: number, replay: Replay): HistoryRecord | undefined {
+  const note = history.notesIn(routine, 'reopens').at(-1);
+  if (note === undefined || note.number < history.lastStart(routine)) return undefined;
+  const valid = history.validIn(routine);
+  const place = placeOf(valid.findLast(({ number, body }) => number >= note.number && 'turn' in body)!);
+  return valid.find((record) => placeOf(record) > place && replay.findDue(record.number));
 }
 
 /** Every call names it from format 3 on, and has a `job` from format 2 on. Without a call, the notes tell. */

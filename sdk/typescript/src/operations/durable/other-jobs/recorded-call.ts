@@ -8,6 +8,7 @@ import { classify } from '../../consuming/verdicts.js';
 import { isUnfinished, type Task } from '../../tasks.js';
 import { describe, type Description, rebuild } from '../history/exceptions.js';
 import { refuseIfEnded } from '../engine/gate.js';
+import { discardDoubted } from '../engine/passing-errors.js';
 import type { Contender, Rank } from '../state/gaps.js';
 import { isPolled } from '../state/polls.js';
 import { hasSucceeded, missesOf, type RecordedResults } from '../state/recorded-results.js';
@@ -181,6 +182,7 @@ class RecordedCall {
       await this.#region.track(waitForTurn(routine, this.#results.liveFrom(this.#name), this.#call, signal));
       refuseIfEnded(routine, this.#call);
       if (routine.execution.check) throw stopChecking(routine, this.#call);
+      discardDoubted(routine);
       if (this.#results.gaps.exist) this.#contend();
       found = await this.#lookUp();
     } catch (error) {

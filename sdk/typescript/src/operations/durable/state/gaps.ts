@@ -7,6 +7,7 @@
 
 import type { HistoryRecord, Replay } from '../history/rules.js';
 import type { Store } from '../history/store.js';
+import { afterReopening } from '../history/upcast.js';
 
 /** What orders a wait among the others. An ending with a note comes first, because a worker wrote that at once. */
 export interface Rank {
@@ -39,6 +40,7 @@ export class Gaps {
   /** Whether the routine may have any. */
   exist: boolean;
   readonly #notBefore: Map<string, number>;
+  readonly #afterReopening: HistoryRecord | undefined;
   readonly #contenders = new Set<Contender>();
 
   constructor(
@@ -50,11 +52,12 @@ export class Gaps {
     const isOld = records.some(({ number }) => number <= store.origin.lastOldRecord);
     this.exist = isOld && !records.some(({ body }) => 'upcast' in body);
     this.#notBefore = new Map(records.flatMap(({ body }) => Object.entries(body.notBefore ?? {})));
+    this.#afterReopening = afterReopening(store.history, routine, replay);
   }
 
   /** Returns the record in whose turn a wait may read its job, or `undefined` for the end of the replay. */
   liveFrom(job: string): HistoryRecord | undefined {
-    return this.replay.dueAfter(this.#notBefore.get(job) ?? 0);
+    return this.exist ? this.replay.dueAfter(this.#notBefore.get(job) ?? 0) : this.#afterReopening;
   }
 
   /** Notes that there are none any more, if this pass has been through all old records. */

@@ -9,7 +9,7 @@ import { RetryLater } from '../../consuming/delays.js';
 import { failedJobIds } from '../../consuming/verdicts.js';
 import type { Task } from '../../tasks.js';
 import type { Description } from '../history/exceptions.js';
-import { type Body, type HistoryRecord, placeOf, type Replay, timeoutsOf } from '../history/rules.js';
+import { type Body, type HistoryRecord, placeOf, type Replay, takesTurn, timeoutsOf } from '../history/rules.js';
 import type { Store } from '../history/store.js';
 import { Gaps } from './gaps.js';
 
@@ -75,7 +75,7 @@ export class RecordedResults {
   ) {
     this.#store = store;
     this.gaps = new Gaps(store, routine, replay);
-    const valid = new Set(store.history.validIn(routine));
+    const valid = new Set(store.history.validIn(routine).filter((record) => !replay.doubted.includes(record)));
     valid.forEach((note) => this.#index(note));
     for (const note of store.history.notesIn(routine, 'awaits')) {
       if (!valid.has(note)) this.#void.set(note.body.awaits as string, note);
@@ -143,7 +143,8 @@ export class RecordedResults {
 
   /** Returns the record in whose turn a wait without an ending may read its job, unless that is the end of the replay. */
   liveFrom(name: string): HistoryRecord | undefined {
-    return this.gaps.exist ? this.gaps.liveFrom(name) : this.replay.reopenedAt;
+    const isWithheld = this.replay.doubted.some(({ body }) => body.awaits === name);
+    return isWithheld ? undefined : this.gaps.liveFrom(name);
   }
 
   /** Returns whether a step or a wait has followed an ending, so that a replay must get it again. */
@@ -232,11 +233,9 @@ export class RecordedResults {
     return note;
   }
 
-  /** Returns whether a note that returns now has overtaken a record, or must get a turn that it lacks. */
+  /** Returns whether an upcast note that returns now must get a turn that it lacks. */
   isOutOfTurn(note: HistoryRecord): boolean {
-    if (note === this.replay.awaited) return false;
-    const isUnplaced = 'unplaced' in note.body && this.hasBranches() && this.isValid(note);
-    return isUnplaced || note === this.replay.overtaking;
+    return 'unplaced' in note.body && this.hasBranches() && this.isValid(note) && note !== this.replay.awaited;
   }
 
   /** Replaces a note that has returned out of turn, so that it always returns at this place. Returns its copy. */
@@ -276,15 +275,25 @@ export class RecordedResults {
     this.#store.discard([failure]);
   }
 
-  /** Lets the next pass wait again for the failures that the routine has thrown, and after its last timeouts. */
+  #thrown(error: unknown): HistoryRecord[] {
+    return failedJobIds(error).flatMap((id) => [...(this.#failures.get(id) ?? [])]);
+  }
+
+  /** Returns the failures that have caused an error, and that a step or a wait has followed. */
+  followedFailures(error: unknown): HistoryRecord[] {
+    return this.#thrown(error).filter((note) => this.isHandled(note));
+  }
+
+  /** Lets the next pass wait again for the thrown failures and the timeouts that nothing has followed. */
   afterError(error: unknown, { isRefusal, isEarly }: { isRefusal: boolean; isEarly: boolean }): void {
     const store = this.#store;
     const number = this.routine;
-    const thrown = failedJobIds(error).flatMap((id) => [...(this.#failures.get(id) ?? [])]);
-    const [first] = thrown.sort((a, b) => placeOf(a) - placeOf(b));
-    if (first) {
-      const voids = [...new Set(thrown)].map((note) => note.number);
-      store.appendNote(number, { voids, reopens: true, turn: first.body.turn ?? first.number });
+    const thrown = this.#thrown(error).filter((note) => !this.isHandled(note));
+    if (thrown.length > 0) {
+      const first = Math.min(...thrown.map(placeOf));
+      // The routine may come to its later waits only through such a failure.
+      const later = store.history.notesIn(number, 'ordered').filter((note) => takesTurn(note) && placeOf(note) > first);
+      store.appendNote(number, { voids: [...new Set([...thrown, ...later])].map((note) => note.number) });
     }
     if (isRefusal) return;
     const lastReceipt = store.history.recordsIn(number).findLast(({ receives }) => receives)?.number ?? 0;

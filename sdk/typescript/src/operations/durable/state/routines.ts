@@ -363,7 +363,7 @@ export class Routine {
     const { replay } = this;
     this.execution.noteProgress();
     const passed = replay.noteReturned(record);
-    for (const each of [record, ...passed, replay.awaited, ...(replay.overtaking ? [replay.overtaking] : [])]) {
+    for (const each of [record, ...passed, replay.awaited]) {
       this.#waiting.get(each)?.abort();
       this.#waiting.delete(each);
     }
