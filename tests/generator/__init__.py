@@ -8,7 +8,8 @@
 A *program* is a tree of nodes such as steps, model calls, waits and parallel branches (`language.programs`). A *tree*
 also has sub-agents, with races, timeouts, gathers, consultations and outages (`language.trees`). A *composition* is a
 small program in which any construct can meet any other, including task groups, caught errors, clean-up and its own
-timeouts (`language.compositions`). `test_coverage.py` lists what a handler can use and no program does.
+timeouts (`language.compositions`). A *fan-out* has one set of parallel branches, of which some fail
+(`language.fan_outs`). `test_coverage.py` lists what a handler can use and no program does.
 
 The program is the input of a job, whose handler interprets it with tasks or threads (`interpreter`), or in TypeScript
 (`generated-*.js` in `sdk/typescript/test/programs`). Each node maps a string to a string, so a lost or swapped result
@@ -37,7 +38,9 @@ its waits, cancels and retries its jobs, retries it from a step, caps its budget
 
 The `checker` requires that each program ends with the oracle's result, repeats no finished step, starts its jobs a
 bounded number of times, and spends nothing after its final cancellation. Each accepted answer must be read, no job
-may sleep for something that nobody can supply, and a worker must log no unexpected warning (`logs`).
+may sleep for something that nobody can supply, and a worker must log no unexpected warning (`logs`). It also
+checks facts whose breach a result shows only after a further incident, or never: a step waits for the stream that has
+asked for it, all its tries have one key, a passing error fails one attempt, and a question closes when its job goes on.
 
 No verdict depends on speed: leases end when the trial advances the server's clock, and a short timeout may fire or
 not. A seed fixes the programs and the kinds of interruption, but not how they interleave, so a failure can take several

@@ -54,6 +54,8 @@ class Answerer:
             trace.question_ids[question.id] = tag
             if tag in trace.answers:
                 yield f"{tag} is listed, although it has an answer"
+            if trace.is_withdrawn_question(tag):
+                yield f"{tag} is listed, although its job has gone on without it"
             if not (self.source == "links" and trace.node_of(tag)["notify"]) or self._has_link(question.id):
                 self._inbox[question.id] = question
 

@@ -19,6 +19,7 @@ STARTS_PER_NODE = 3
 SUPERSEDED_SECONDS = 1
 CANCELLED_SECONDS = 35
 FOREVER_SECONDS = 7 * 86_400
+PASSING_ERROR = re.compile(r"the service is down once, for (\S+)")
 
 
 def check_running(trace):
@@ -51,7 +52,10 @@ def check_finished(trace, result):
     for tag in sorted(tags - oracle.effects.keys()):
         yield f"{tag} ran, but is not an effect of the program"
     yield from _check_repeats(trace, oracle)
+    yield from _check_order(trace, oracle)
     yield from _check_keys(trace)
+    yield from _check_keys_of_tries(trace)
+    yield from _check_passing_errors(trace)
     yield from _check_reopened(trace)
     yield from _check_unread_answers(trace)
     for job_id in sorted(trace.discarded):
@@ -179,6 +183,13 @@ def _check_repeats(trace, oracle):
             final.update(oracle.effects.get(call.tag, ()))
 
 
+def _check_order(trace, oracle):
+    """A step waits for the end of a stream that has asked for it. A crash could otherwise lose that reply."""
+    for call in (call for call in trace.calls if call.kind in STEPS):
+        for tag in sorted(call.open_streams.intersection(oracle.effects.get(call.tag, ()))):
+            yield f"{call.tag} began before the stream {tag} had ended"
+
+
 def _check_keys(trace):
     """All runs of an effect have the same idempotency key, and no other effect has it."""
     keys = {}
@@ -192,6 +203,30 @@ def _check_keys(trace):
             yield f"{call.tag} ran again with another key"
         if call.tag != first_tag:
             yield f"{call.tag} has the key of {first_tag}"
+
+
+def _check_keys_of_tries(trace):
+    """All tries of a step have one idempotency key, whether or not an effect uses it."""
+    keys = {}
+    for note in (note for note in trace.notes if note.kind == "entered"):
+        if keys.setdefault((note.worker, note.start, note.routine), note.choice) != note.choice:
+            yield f"the step {note.tag} was tried again with another key"
+
+
+def _check_passing_errors(trace):
+    """A failed call runs again. So an error that happens once fails one attempt, unless its worker has lost the job."""
+    # Only the last start of an attempt counts, because a pause takes precedence over an error.
+    notes = (note for note in trace.notes if note.kind == "started" or (note.kind, note.tag) == ("raised", note.agent))
+    ends = {(note.task, note.attempt): note for note in notes}
+    errors = Counter(
+        error[1]
+        for note in ends.values()
+        if (error := PASSING_ERROR.fullmatch(note.choice or ""))
+        if (note.agent, note.worker) not in trace.lost and note.worker not in trace.stopped_by
+    )
+    for tag, attempts in sorted(errors.items()):
+        if attempts > 1:
+            yield f"{tag} has failed once, but {attempts} attempts have ended with that error"
 
 
 def _check_reopened(trace):

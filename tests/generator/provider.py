@@ -28,6 +28,7 @@ class Call:
     question: str | None = None  # the ID of the question that it announces
     takes: float | None = None  # the seconds for which its reply must be held, at least
     status: int | None = None  # of the provider's error
+    open_streams: frozenset[str] = frozenset()  # the tags of those that its handler's start had yet to get in full
     began: float = field(default_factory=time.monotonic, repr=False, compare=False)
     released: Future = field(default_factory=Future, repr=False)
 
@@ -47,6 +48,7 @@ class GatedProvider(Provider):
         call = Call(**json.loads(self.requests[-1]["headers"]["x-call"]))
         number = str(len(self.calls))  # as the payer, it tells `generate` which call it has
         call.status = self._error_status(call)
+        call.open_streams = self._open_streams(call)
         self._on_call(call)
         self.calls.append(call)
         delay = 0.1 if call.kind.endswith("-stream") else 0  # so that its check often overtakes it
@@ -55,6 +57,11 @@ class GatedProvider(Provider):
         if call.kind == "flaky-effect" and call.status:  # as a text, so that the error is held too
             return replace(behavior, text="down")
         return replace(behavior, status=call.status)
+
+    def _open_streams(self, call):
+        own = (each for each in self.calls if (each.worker, each.start) == (call.worker, call.start))
+        latest = {each.tag: each for each in own if each.kind == "stream"}
+        return frozenset(tag for tag, each in latest.items() if not each.released.done())
 
     def _error_status(self, call):
         if call.kind in ("flaky-effect", "flaky-model", "flaky-notify"):

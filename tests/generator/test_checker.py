@@ -65,6 +65,33 @@ def test_a_kill_may_repeat_an_effect_if_only_its_discarded_run_was_used(is_used_
     assert list(check_finished(trace, f"lead-{mix(answer)}")) == problems
 
 
+@pytest.mark.parametrize(("stream", "is_early"), [(ASK, True), ("another branch", False)])
+def test_a_step_may_begin_only_beside_a_stream_that_has_not_asked_for_it(stream, is_early):
+    trace = trace_of([(ASK, "a", 1), (PAY, "b", 1)])
+    trace.calls[1].open_streams = frozenset([stream])
+    problems = [f"{PAY} began before the stream {ASK} had ended"] if is_early else []
+    assert list(check_finished(trace, RESULT)) == problems
+
+
+@pytest.mark.parametrize(("routine", "key", "is_wrong"), [(1, "a", False), (1, "b", True), (2, "b", False)])
+def test_all_tries_of_a_step_must_have_one_key(routine, key, is_wrong):
+    trace = trace_of([(ASK, "a", 1), (PAY, "b", 1)])
+    trace.notes.append(Note("refund", "entered", "pay", 1, 1, "a", routine=1))
+    trace.notes.append(Note("refund", "entered", "pay", 1, 1, key, routine=routine))
+    problems = ["the step pay was tried again with another key"] if is_wrong else []
+    assert list(check_finished(trace, RESULT)) == problems
+
+
+@pytest.mark.parametrize(("worker", "attempt", "is_wrong"), [(1, 1, False), (2, 1, True), (2, 2, False)])
+def test_a_passing_error_may_be_raised_again_only_after_a_kill_or_in_the_same_attempt(worker, attempt, is_wrong):
+    trace = trace_of([(ASK, "a", 1), (PAY, "b", 1)])
+    error = f"the service is down once, for {PAY}"
+    trace.notes.append(Note("refund", "raised", "lead", worker, 1, error, "lead", attempt=attempt))
+    trace.notes.append(Note("refund", "raised", "lead", 2, 2, error, "lead", attempt=2))
+    problems = [f"{PAY} has failed once, but 2 attempts have ended with that error"] if is_wrong else []
+    assert list(check_finished(trace, RESULT)) == problems
+
+
 def test_a_wrong_result_is_reported():
     trace = trace_of([(ASK, "a", 1), (PAY, "b", 1)])
     assert list(check_finished(trace, "other")) == [f"the result is 'other', not {RESULT!r}"]
@@ -245,6 +272,17 @@ def test_a_failed_agent_may_not_repeat_a_model_call_that_a_step_has_used():
     assert list(check_finished(trace, f"lead-{mix(pay)}")) == []
     trace.calls = [draft, Call("q4", "paid", pay, "a", 1, 1, "lead"), again]
     assert list(check_finished(trace, f"lead-{mix(pay)}")) == ["draft.q4 ran again, although worker 1 could record it"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "choice", "withdrawn"),
+    [("followed", "failed", ["own.q4"]), ("chose", "failed", []), ("followed", "done", [])],
+)
+def test_a_job_that_goes_on_after_an_error_withdraws_only_its_own_questions(kind, choice, withdrawn):
+    own, other = (node("ask", name, seconds=None, notify=None) for name in ("own", "other"))
+    branches = node("parallel", "both", own, node("call", "delegate", agent("a", other)))
+    trace = tree_of(node("catch", "pick", branches, follow="step"), [(kind, 1, choice)])
+    assert list(filter(trace.is_withdrawn_question, ["own.q4", "other.q4"])) == withdrawn
 
 
 def test_a_job_may_not_restart_without_bound():

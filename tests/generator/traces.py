@@ -7,6 +7,7 @@ from functools import cached_property
 from itertools import takewhile
 
 from tests.generator.language.compositions import draw_composition
+from tests.generator.language.fan_outs import draw_fan_out
 from tests.generator.language.programs import STYLES, Style, add_queues, generate, mix, queue_of, walk, walk_own
 from tests.generator.language.trees import generate_tree, members_of
 from tests.generator.oracle import Oracle
@@ -28,6 +29,8 @@ def draw_program(style_name, seed, mode):
     style = STYLES[style_name]
     if style_name == "compositions":
         program = draw_composition(seed, mode)
+    elif style_name == "fan-outs":
+        program = draw_fan_out(seed, mode)
     elif style.is_tree:
         program = generate_tree(style, f"{seed}-{mode}", has_threads=mode == "threads")
     else:
@@ -65,9 +68,10 @@ class Note:
     Attributes:
         kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice. Or
             "got", if `ask` has returned. Its choice is then the answer, or "late". Or "entered" at the start of a
-            step, or "wrote" at the end of a `part` block, whose name is the tag and whose text is the choice. Or
-            "threw", where an error begins, as opposed to a replay of its record. Or "retried", before it retries the
-            agent that the tag names.
+            step, whose idempotency key is the choice. Or "wrote" at the end of a `part` block, whose name is the tag
+            and whose text is the choice. Or "threw", where an error begins, as opposed to a replay of its record. Or
+            "retried", before it retries the agent that the tag names. If a handler has "raised" an error, the choice is
+            its message.
         routine: The number of the enclosing step's record, or 0 in the handler.
         task: The ID of the job's generation. Those of later generations sort higher.
         attempt: The number of that generation's attempt.
@@ -199,6 +203,11 @@ class Trace:
     def is_discarded_question(self, tag):
         """Return whether the retry from the draft has discarded the code that would read an answer."""
         return self.edition > 1 and tag in self.oracle_of(1).questions
+
+    def is_withdrawn_question(self, tag):
+        """Return whether its handler has caught an error around a question, and has gone on with a step or a wait."""
+        caught = {note.tag for note in self.notes if (note.kind, note.choice) == ("followed", "failed")}
+        return bool(caught) and any(tag in self.oracle().left_questions.get(each, ()) for each in caught)
 
     def agent_of(self, tag):
         node = self.node_of(tag)

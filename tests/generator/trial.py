@@ -66,7 +66,8 @@ class Trial(ExitStack):
         self._rng = random.Random(seed)
         self._traces = {}
         for style_name, style in STYLES.items():
-            for number in range(trees if style.is_tree else PROGRAMS_PER_STYLE):
+            count = trees if style.is_tree else PROGRAMS_PER_STYLE
+            for number in range(0 if style.needs_virtual_time else count):
                 name = f"{style_name}-{seed}-{number}"
                 program = draw_program(style_name, name, mode)
                 self._traces[name] = Trace(name, style, program)

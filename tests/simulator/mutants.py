@@ -70,6 +70,42 @@ MUTANTS = {
         "if has_succeeded(ending):",
         "agent(send(agent(raise_(outage='fatal')), result(in_step=True), result()), raise_(outage='fatal'))",
     ),
+    # A step starts before the stream that has asked for it is recorded.
+    "step-before-reply": Mutant(
+        "_operations/durable/engine/gate.py",
+        "await _wait_for_responses(call)",
+        "pass",
+        "agent(tool_stream())",
+    ),
+    # A step whose error was withheld runs again, but keeps the failed calls inside it.
+    "doubt-keeps-tails": Mutant(
+        "_operations/durable/engine/passing_errors.py",
+        "if failure.ends:",
+        "if False:",
+        "agent(parallel(step(flaky_effect()), sequence(effect(takes=2), effect()), settles=True))",
+    ),
+    # An async step is cancelled with its job, although an undo hook should wait for it.
+    "undo-cancels-step": Mutant(
+        "_operations/durable/state/routines.py",
+        "may_be_undone = execution",
+        "may_be_undone = False and execution",
+        "booking",
+        "--incident cancel@60",
+    ),
+    # A cancelled question is not withdrawn at its routine's next call.
+    "question-stays-open": Mutant(
+        "_operations/durable/engine/gate.py",
+        "routine.give_ups.withdraw_waits()",
+        "pass",
+        "agent(catch(parallel(ask(), flaky_effect(), is_group=True)))",
+    ),
+    # The second try of a step gets another idempotency key.
+    "key-per-try": Mutant(
+        "_operations/durable/flows.py",
+        "        await gate.admit_next_try(call)\n",
+        "        await gate.admit_next_try(call)\n        key += 'x'\n",
+        "agent(step(raise_(), attempts=8))",
+    ),
     # The text of a guardrail's sub-agent reached the page.
     "hidden-sub-agent": Mutant(
         "verbs/jobs.py",

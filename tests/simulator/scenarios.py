@@ -28,7 +28,7 @@ INCIDENTS = {
     "cap": 1,  # the request's budget, and top it up later
     "wake": 1,
 }
-STYLE_WEIGHTS = {"compositions": 36, "trees": 2, "step-branches": 1, "bare-branches": 1}
+STYLE_WEIGHTS = {"compositions": 22, "fan-outs": 14, "trees": 2, "step-branches": 1, "bare-branches": 1}
 REQUESTS_PER_NODE = 5  # about
 # Each takes the place of a program. Its trial, and the Python interpreter of its workers, are modules of that name.
 BOOKING = "booking"

@@ -9,6 +9,11 @@ from tests.simulator.scenarios import BOOKING, INCIDENTS, Scenario, draw_scenari
 SIZE_WITH_INCIDENTS = 2
 SIZE_WITHOUT_INCIDENTS = 3
 ENUMERATED_INCIDENTS = ("delay", "lost-reply", "cancel", "kill", "outage")
+CANCELLATIONS = ("cancel", "long-cancel", "cancel-any", "repair")
+# The sample of the test suite. The strides are primes, so that it has each kind of incident.
+SAMPLE_STRIDE = 53
+SAMPLE_BOOKING_STRIDE = 97
+SAMPLE_SEEDS = range(1, 151)
 
 
 def search_enumerated(simulator, mode, stride=1):
@@ -35,12 +40,18 @@ def _with_incidents(scenario, requests):
 
 
 def search_booking(simulator, mode, stride=1):
-    """Run the booking agent, and then again with each kind of incident at each request, or at every Nth pair."""
+    """Run the booking agent, and then again with each kind of incident at each request.
+
+    With a `stride` of N, run every Nth cancellation, and about half as large a share of the other incidents. Only a
+    cancellation starts a hook while a step is running.
+    """
     calm = Scenario(mode, BOOKING)
     outcome = simulator.run(calm)
     yield calm, outcome
     pairs = [(number, kind) for number in range(1, outcome.requests + 1) for kind in INCIDENTS]
-    yield from simulator.run_all(replace(calm, incidents=(pair,)) for pair in pairs[::stride])
+    sample = [pair for pair in pairs if pair[1] in CANCELLATIONS][::stride]
+    sample += [pair for pair in pairs if pair[1] not in CANCELLATIONS][:: 2 * stride - 1]
+    yield from simulator.run_all(replace(calm, incidents=(pair,)) for pair in sample)
 
 
 def search_workload(simulator, workload, mode, seeds):
@@ -49,3 +60,10 @@ def search_workload(simulator, workload, mode, seeds):
 
 def search_at_random(simulator, mode, seeds):
     return simulator.run_all(draw_scenario(mode, seed) for seed in seeds)
+
+
+def search_sample(simulator, mode):
+    """Run what `test_search.py` does."""
+    yield from search_at_random(simulator, mode, SAMPLE_SEEDS)
+    yield from search_booking(simulator, mode, SAMPLE_BOOKING_STRIDE)
+    yield from search_enumerated(simulator, mode, SAMPLE_STRIDE)

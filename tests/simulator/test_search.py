@@ -2,13 +2,9 @@
 
 import pytest
 
+from tests.simulator import search
 from tests.simulator.booking import check_reservations
 from tests.simulator.scenarios import BOOKING, Scenario
-from tests.simulator.search import search_at_random, search_booking, search_enumerated
-
-STRIDE = 41  # a prime, so that the sample has each kind of incident
-BOOKING_STRIDE = 151  # also a prime; its runs are longer
-SEEDS = range(1, 151)
 
 
 def failures(runs):
@@ -17,17 +13,17 @@ def failures(runs):
 
 @pytest.mark.timeout(600)
 def test_small_programs_pass(simulator, mode):
-    assert failures(search_enumerated(simulator, mode, STRIDE)) == []
+    assert failures(search.search_enumerated(simulator, mode, search.SAMPLE_STRIDE)) == []
 
 
 @pytest.mark.timeout(600)
 def test_random_scenarios_pass(simulator, mode):
-    assert failures(search_at_random(simulator, mode, SEEDS)) == []
+    assert failures(search.search_at_random(simulator, mode, search.SAMPLE_SEEDS)) == []
 
 
 @pytest.mark.timeout(600)
 def test_each_reservation_of_the_booking_agent_is_confirmed_or_released(simulator, mode):
-    assert failures(search_booking(simulator, mode, BOOKING_STRIDE)) == []
+    assert failures(search.search_booking(simulator, mode, search.SAMPLE_BOOKING_STRIDE)) == []
 
 
 def test_a_typescript_step_holds_the_hook_back_after_its_attempt_has_stopped_waiting_for_it(simulator):

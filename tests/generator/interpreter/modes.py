@@ -54,6 +54,14 @@ class Tasks:
             raise errors.exceptions[0] from None
         return [task.result() for task in tasks]
 
+    async def settle(self, branches):
+        """An error waits for the other branches."""
+        outcomes = await asyncio.gather(*branches, return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
+                raise outcome
+        return outcomes
+
     async def sleep(self, seconds):
         await asyncio.sleep(seconds)
 
@@ -137,6 +145,8 @@ class Threads:
         futures = [self.spawn(branch) for branch in branches]
         wait(futures)
         return [future.result() for future in futures]
+
+    settle = group
 
     async def sleep(self, seconds):
         time.sleep(seconds)

@@ -22,6 +22,11 @@ class ListedError(OutageError):
     """The queues list it in `non_retryable`."""
 
 
+def passing_error(tag):
+    """Return the error of a node that fails only once, in a form that the checker recognizes."""
+    return OutageError(f"the service is down once, for {tag}")
+
+
 @dataclass(frozen=True)
 class Job:
     """One start of an agent's handler."""
@@ -102,4 +107,6 @@ class NodeRun:
             raise runstate.RetryLater(1)
         if outage in ("fatal", "permanent"):
             raise runstate.NonRetryableError("the service is down")
+        if outage == "once":
+            raise passing_error(self.tag)
         raise (ListedError if outage == "listed" else OutageError)("the service is down")

@@ -20,7 +20,7 @@ from runstate._operations.durable.history.store import Store
 from tests.generator.interpreter.blocks import Block
 from tests.generator.interpreter.leads import Lead
 from tests.generator.interpreter.modes import Tasks, Threads
-from tests.generator.interpreter.nodes import JOB, Job, ListedError, OutageError
+from tests.generator.interpreter.nodes import JOB, Job, ListedError, OutageError, passing_error
 from tests.generator.language.programs import label_of, mix
 
 STREAM = {"reasoning": True, "tools": [SHOWN_TOOL]}
@@ -138,8 +138,8 @@ class Interpreter:
             if "lead" in task:
                 value = await Lead(self, agent, value).ask_lead(**task["lead"])
             return f"{agent['id']}-{await self.run_each(agent['children'], value)}"
-        except Exception:
-            job.note("raised", agent["id"])
+        except Exception as error:
+            job.note("raised", agent["id"], str(error))
             raise
 
     async def run(self, node, value):
@@ -180,7 +180,7 @@ class Interpreter:
                 is_new = self.settings["version"] == 2 and runstate.job_version() == 2
                 return await self.run(children[1 if is_new else 0], value)
             case "parallel":
-                join = mode.group if node.get("is_group") else mode.parallel
+                join = mode.settle if node.get("settles") else mode.group if node.get("is_group") else mode.parallel
                 return mix(*await join([self.run(child, value) for child in children]))
             case "effect" | "failing-effect" | "flaky-effect":
                 try:
@@ -201,6 +201,8 @@ class Interpreter:
                 is_stream = node["kind"].endswith("-stream")
                 text = await (self.check_stream(call) if is_stream else self.post(mode.metered, call))
                 return mix(text, await self.step(node, self.act, call | {"kind": "effect", "tag": f"{tag}.end"}))
+            case "tool-stream":
+                return await self.start_tool_early(node, call)
             case "ask":
                 return await self.ask(node, tag)
             case "approval":
@@ -244,7 +246,7 @@ class Interpreter:
 
     async def step(self, node, function, *args):
         async def body(node_id, start):
-            JOB.get().note("entered", node_id)
+            JOB.get().note("entered", node_id, runstate.context().key)
             try:
                 return await function(*args)
             except Exception:
@@ -264,7 +266,7 @@ class Interpreter:
             raise EffectError(call["tag"])
         if call["kind"] == "flaky-effect" and reply != mix(call["tag"]):
             JOB.get().note("threw", call["tag"])
-            raise OutageError("the service is down")
+            raise passing_error(call["tag"])
         return reply
 
     async def ask(self, node, tag):
@@ -297,6 +299,24 @@ class Interpreter:
             while (chunk := await mode.next(chunks)) is not None:
                 content += chunk
             return text_of(content)
+        finally:
+            await mode.verb(response, "close")
+
+    async def start_tool_early(self, node, call):
+        """Call a step after the first piece of a stream, and read on meanwhile, as some frameworks do."""
+        mode = self.mode
+        response = await self.send(mode.metered, call | {"kind": "stream"}, stream=True)
+        chunks = mode.chunks(response)
+
+        async def read_on(content):
+            while (chunk := await mode.next(chunks)) is not None:
+                content += chunk
+            return text_of(content)
+
+        try:
+            first = await mode.next(chunks)
+            tool = self.step(node, self.act, call | {"kind": "effect", "tag": f"{call['tag']}.end"})
+            return mix(*await mode.group([read_on(first), tool]))
         finally:
             await mode.verb(response, "close")
 

@@ -45,6 +45,7 @@ LEAVES = {
     "take()": 3,
     "timer()": 2,
     "timer(closes=True)": 3,
+    "tool_stream()": 2,
     "race(agent(effect(takes=5)), agent(effect()))": 2,
     "race(agent(effect(takes=5)), agent(effect()), in_step=True)": 2,
     "race(agent(effect(takes=5), turns=2), agent(effect()), then='collect-first')": 2,
@@ -164,16 +165,20 @@ def draw_composition(seed, mode):
         leaves = [*_sample(rng, LEAVES, rng.randint(1, 4)), rng.choice([*FAILURES, "effect()"])]
         operators = ["sequence({}, {})", "parallel({}, {})", *_sample(rng, OPERATORS, rng.randint(1, 3))]
         term = _draw(rng, leaves, operators, rng.choice(LEAVES_DRAWN), place=None)
-        program = read(frame(term, _pick(rng, ENDINGS)))
+        program = read(frame(term, pick(rng, ENDINGS)))
         if not broken_rules(program, mode):
-            program["queue"] = _pick(rng, QUEUES)
-            for node in walk(program):
-                if node["kind"] in ("effect", "flaky-effect", "model") and rng.random() < 0.3:
-                    node["takes"] = rng.choice(TAKES)
-            return program
+            program["queue"] = pick(rng, QUEUES)
+            return vary_durations(rng, program)
 
 
-def _pick(rng, weights):
+def vary_durations(rng, program):
+    for node in walk(program):
+        if node["kind"] in ("effect", "flaky-effect", "model") and rng.random() < 0.3:
+            node["takes"] = rng.choice(TAKES)
+    return program
+
+
+def pick(rng, weights):
     return rng.choices(list(weights), list(weights.values()))[0]
 
 

@@ -31,7 +31,7 @@ DEFAULTS = {
     "job-version": _CHOICE,
     "limited": {"by": "slots"},
     "own-timeout": _DECISION,
-    "parallel": {"is_group": False},
+    "parallel": {"is_group": False, "settles": False},
     "race": _DECISION | {"then": "leave"},
     "raise": {"outage": "once"},
     "result": _DECISION | {"seconds": None},

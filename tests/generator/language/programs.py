@@ -65,12 +65,14 @@ class Style:
         bare_leaves: The same in a parallel branch that is not a step. Without them, every branch is a step.
         finishes_branches: Whether a job must do all the work that it can before it sleeps.
         is_tree: Whether its programs have sub-agents and failures, as those of `trees` and `compositions` do.
+        needs_virtual_time: Whether a replay may wait for `replay_timeout`, so that only the simulator runs it.
     """
 
     leaves: dict[str, int]
     bare_leaves: dict[str, int] | None = None
     finishes_branches: bool = True
     is_tree: bool = False
+    needs_virtual_time: bool = False
 
 
 STYLES = {
@@ -80,6 +82,7 @@ STYLES = {
     # A lead sleeps while its sub-agents work.
     "trees": Style(TREE_LEAVES, finishes_branches=False, is_tree=True),
     "compositions": Style({}, finishes_branches=False, is_tree=True),
+    "fan-outs": Style({}, finishes_branches=False, is_tree=True, needs_virtual_time=True),
 }
 
 

@@ -88,7 +88,7 @@ def _broken_by_catch(node):
     for each in outside_steps(node):
         if each["kind"] == "raise":
             yield "Read changing facts in a step, such as whether a service is down."
-        if each["kind"] == "parallel" and not each["is_group"] and kinds_in(each) & WAITS:
+        if each["kind"] == "parallel" and not (each["is_group"] or each["settles"]) and kinds_in(each) & WAITS:
             yield "Nothing wins a race against a wait, so do not go on without the branch that has one."
 
 

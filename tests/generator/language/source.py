@@ -44,6 +44,7 @@ TEMPLATES = {
     "cut-stream": "{open_stream}\n{end_stream}",
     "closed-stream": '{open_stream}\n\tawait model("{id}.check")\n{end_stream}',
     "checked-stream": '{open_stream}\n\tawait model("{id}.check")\n\tawait read_to_end(stream)\n{end_stream}',
+    "tool-stream": "{open_stream}\n\t{tool_beside_stream}",
     "embedding": 'await embed("{id}")\nawait effect_step("{id}.end")',
     "plain": 'await unrecorded_read("{id}")',
     "once": 'await runstate.once(effect)("{id}")',
@@ -206,15 +207,17 @@ class _Node:
             return call
         return f"pool.submit({call.removesuffix('()')})" if call.endswith("()") else f"pool.submit(lambda: {call})"
 
-    def join(self, calls, *, is_group=False):
+    def join(self, calls, *, is_group=False, settles=False):
         branches = list(map(self.spawn, calls))
         listed = ", ".join(branches)
         if self.has_threads:
-            until = "" if is_group else ", return_when=FIRST_EXCEPTION"
+            until = "" if is_group or settles else ", return_when=FIRST_EXCEPTION"
             return f"raise_first_error(wait([{listed}]{until}))  # {self.id}"
         if is_group:
             tasks = "".join(f"\n\tgroup.create_task({branch})" for branch in branches)
             return f"async with asyncio.TaskGroup() as group:  # {self.id}, whose first error is unwrapped{tasks}"
+        if settles:
+            return f"raise_first_error(await asyncio.gather({listed}, return_exceptions=True))  # {self.id}"
         return f"await asyncio.gather({listed})  # {self.id}"
 
     # ------------------------------------------------------------------ the fields of templates
@@ -240,7 +243,7 @@ class _Node:
             else:
                 definitions += f"async def {child.id}_branch():\n" + indent(text, "\t") + "\n"
                 calls.append(f"{child.id}_branch()")
-        return definitions + self.join(calls, is_group=self.options["is_group"])
+        return definitions + self.join(calls, is_group=self.options["is_group"], settles=self.options["settles"])
 
     def decide(self):
         text = self.fill(self.choose(DECISIONS))
@@ -270,6 +273,9 @@ class _Node:
 
     def open_stream(self):
         return f'async with open_stream("{self.id}") as stream:\n\tawait read_first_piece(stream)'
+
+    def tool_beside_stream(self):
+        return self.join(["read_to_end(stream)", f'effect_step("{self.id}.end")'], is_group=True)
 
     def end_stream(self):
         return f'await effect_step("{self.id}.end")'

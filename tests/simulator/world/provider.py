@@ -37,7 +37,6 @@ class Provider(GatedProvider, httpx2.BaseTransport, httpx2.AsyncBaseTransport):
         self.requests.append({"headers": {"x-call": description}})
         behavior = self.behavior_for(body, Behavior())
         call = self.calls[-1]
-        call.released.set_result(None)
         KERNEL.on_event("effect", call.agent, call.kind, call.tag, f"by start {call.worker}.{call.start}", call.key)
         items = _render(path, body, behavior)
         # The first text of a stream comes at once, so that its readers have it although no record does.
@@ -48,6 +47,7 @@ class Provider(GatedProvider, httpx2.BaseTransport, httpx2.AsyncBaseTransport):
             seconds += KERNEL.between(1e-3, 0.2) if is_paced else KERNEL.between(1e-6, 1e-3)
             if number == first_late:
                 seconds += call.takes or KERNEL.between(0.005, self._latency_seconds)
+                KERNEL.later(seconds, call.released.set_result, None)
             KERNEL.later(seconds, deliver, item)
 
     def handle_request(self, request):

@@ -4,7 +4,7 @@ import { AsyncResource } from 'node:async_hooks';
 import runstate, { BudgetExceededError, Meter } from 'runstate-cluster-sdk';
 import { Block } from './generated-blocks.js';
 import { Lead } from './generated-leads.js';
-import { Job, jobs, ListedError, mix, OutageError } from './generated-nodes.js';
+import { Job, jobs, ListedError, mix, OutageError, passingError } from './generated-nodes.js';
 
 const TIMER = '2s';
 const SLEEP = '300ms';
@@ -109,7 +109,7 @@ export class Interpreter {
         if (lead) value = await new Lead(this, agent, value).askLead(lead);
         return `${agent.id}-${await this.runEach(agent.children, value)}`;
       } catch (error) {
-        job.note('raised', agent.id);
+        job.note('raised', agent.id, error.message);
         throw error;
       }
     });
@@ -156,7 +156,7 @@ export class Interpreter {
         return this.run(children[this.settings.version === 2 && runstate.jobVersion() === 2 ? 1 : 0], value);
       case 'parallel': {
         const branches = children.map((child) => this.run(child, value));
-        return mix(...(await (node.is_group ? group(branches) : Promise.all(branches))));
+        return mix(...(await (node.is_group || node.settles ? group(branches) : Promise.all(branches))));
       }
       case 'effect':
       case 'failing-effect':
@@ -188,6 +188,8 @@ export class Interpreter {
         const text = await (kind.endsWith('-stream') ? this.checkStream(call) : this.post(this.meter.fetch, call));
         return mix(text, await this.step(node, () => this.act({ ...call, kind: 'effect', tag: `${tag}.end` })));
       }
+      case 'tool-stream':
+        return this.startToolEarly(node, call);
       case 'ask':
         return this.ask(node, tag);
       case 'approval':
@@ -232,7 +234,7 @@ export class Interpreter {
 
   step({ kind, id, attempts = 1, is_hidden: isHidden }, body) {
     async function enter() {
-      jobs.getStore().note('entered', id);
+      jobs.getStore().note('entered', id, runstate.context().key);
       try {
         return await body();
       } catch (error) {
@@ -250,7 +252,7 @@ export class Interpreter {
     if (call.kind === 'failing-effect') throw new EffectError(call.tag);
     if (call.kind === 'flaky-effect' && reply !== mix(call.tag)) {
       jobs.getStore().note('threw', call.tag);
-      throw new OutageError('the service is down');
+      throw passingError(call.tag);
     }
     return reply;
   }
@@ -284,6 +286,19 @@ export class Interpreter {
       content += Buffer.from(chunk).toString();
     }
     return textOf(content);
+  }
+
+  /** Calls a step after the first piece of a stream, and reads on meanwhile, as some frameworks do. */
+  async startToolEarly(node, call) {
+    const chunks = (await this.request(this.meter.fetch, { ...call, kind: 'stream' })).body.values();
+    async function readOn(first) {
+      let content = Buffer.from(first).toString();
+      for await (const chunk of chunks) content += Buffer.from(chunk).toString();
+      return textOf(content);
+    }
+    const { value: first } = await chunks.next();
+    const tool = this.step(node, () => this.act({ ...call, kind: 'effect', tag: `${call.tag}.end` }));
+    return mix(...(await group([readOn(first), tool])));
   }
 
   async post(send, call, key) {

@@ -15,6 +15,11 @@ export class OutageError extends Error {}
 /** The queues list it in `nonRetryable`. */
 export class ListedError extends OutageError {}
 
+/** Returns the error of a node that fails only once, in a form that the checker recognizes. */
+export function passingError(tag) {
+  return new OutageError(`the service is down once, for ${tag}`);
+}
+
 export function mix(...parts) {
   return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
 }
@@ -113,6 +118,7 @@ export class NodeRun {
     this.job.note('threw', this.tag);
     if (outage === 'later') throw new RetryLater('1s');
     if (['fatal', 'permanent'].includes(outage)) throw new NonRetryableError('the service is down');
+    if (outage === 'once') throw passingError(this.tag);
     throw new (outage === 'listed' ? ListedError : OutageError)('the service is down');
   }
 }

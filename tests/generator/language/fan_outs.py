@@ -1,0 +1,57 @@
+"""Draw programs around one fan-out, in which branches fail beside others that work or wait.
+
+Such a fault needs one way to join the branches, one kind of neighbour and one treatment of the error at once, which
+`compositions` rarely draws. Here each of those is a choice of its own.
+"""
+
+import random
+
+from tests.generator.language.compositions import ENDINGS, QUEUES, frame, pick, vary_durations
+from tests.generator.language.notation import read
+from tests.generator.language.rules import broken_rules
+
+# Each choice, with its weight.
+AROUND = {
+    "{}": 5,
+    "catch({})": 4,
+    "step({})": 1,
+    "step({}, attempts=8)": 1,
+    "catch(step({}))": 1,
+}
+JOINS = {"": 2, ", is_group=True": 3, ", settles=True": 3}
+OTHERS = {
+    "effect()": 2,
+    "model()": 1,
+    "paid()": 1,
+    "tool_stream()": 1,
+    "sequence(effect(takes=0.7), effect())": 4,
+    "step(sequence(model(), effect()))": 1,
+    "ask()": 3,
+    "step(ask())": 2,
+    "call(agent(effect()))": 1,
+}
+FAILING = {
+    "flaky_effect()": 3,
+    "step(flaky_effect())": 3,
+    "step(sequence(effect(), flaky_effect()))": 1,
+    "step(raise_())": 1,
+    "raise_()": 1,
+    "call(agent(raise_(outage='fatal')))": 1,
+}
+OTHER_COUNTS = {1: 1, 2: 3, 3: 2}
+FAILING_COUNTS = {0: 1, 1: 6, 2: 2}
+
+
+def draw_fan_out(seed, mode):
+    """Return a correct program. Only its branches are drawn again, so that the rules do not skew the other choices."""
+    rng = random.Random(f"{seed}-fan-out")
+    around = pick(rng, AROUND)
+    options = pick(rng, JOINS)
+    while True:
+        branches = [pick(rng, OTHERS) for _ in range(pick(rng, OTHER_COUNTS))]
+        branches += [pick(rng, FAILING) for _ in range(pick(rng, FAILING_COUNTS))]
+        rng.shuffle(branches)
+        program = read(frame(around.format(f"parallel({', '.join(branches)}{options})"), pick(rng, ENDINGS)))
+        if not broken_rules(program, mode):
+            program["queue"] = pick(rng, QUEUES)
+            return vary_durations(rng, program)
