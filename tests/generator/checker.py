@@ -53,6 +53,7 @@ def check_finished(trace, result):
         yield f"{tag} ran, but is not an effect of the program"
     yield from _check_repeats(trace, oracle)
     yield from _check_order(trace, oracle)
+    yield from _check_undone(trace, oracle)
     yield from _check_keys(trace)
     yield from _check_keys_of_tries(trace)
     yield from _check_passing_errors(trace)
@@ -188,6 +189,19 @@ def _check_order(trace, oracle):
     for call in (call for call in trace.calls if call.kind in STEPS):
         for tag in sorted(call.open_streams.intersection(oracle.effects.get(call.tag, ()))):
             yield f"{call.tag} began before the stream {tag} had ended"
+
+
+def _check_undone(trace, oracle):
+    """A step after an error makes that error final, so only an operator can make the failed work go on."""
+    undone = {}  # the step that has undone each effect
+    for call in trace.calls:
+        undo = undone.get(call.tag)
+        if undo is not None and trace.start_of(call) >= trace.start_of(undo):
+            lineage = (*trace.members[call.agent].leads, call.agent)
+            below = lineage[lineage.index(undo.agent) + 1 :]
+            if (trace.retried | trace.cancelled).isdisjoint(below):
+                yield f"{call.tag} began after {undo.tag}, which had undone it"
+        undone = dict.fromkeys(oracle.undone.get(call.tag, ()), call) | undone
 
 
 def _check_keys(trace):

@@ -285,6 +285,17 @@ def test_a_job_that_goes_on_after_an_error_withdraws_only_its_own_questions(kind
     assert list(filter(trace.is_withdrawn_question, ["own.q4", "other.q4"])) == withdrawn
 
 
+@pytest.mark.parametrize(("retried", "is_wrong"), [("lead", True), ("a", False)])
+def test_only_its_own_retry_may_let_a_sub_agent_go_on_after_its_lead_has_undone_the_work(retried, is_wrong):
+    saga = node("saga", "pick", node("call", "delegate", agent("a", node("effect", "pay"))), follow="step")
+    trace = tree_of(saga, [("followed", 1, "failed")], [{"label": "a", "state": "FAILED"}])
+    trace.retried.add(retried)
+    trace.calls.append(Call("q4", "effect", "pick.q4.shown", "b", 1, 1, "lead"))
+    trace.calls.append(Call("q4", "effect", "pay.q4", "c", 1, 2, "a"))
+    problems = ["pay.q4 began after pick.q4.shown, which had undone it"] if is_wrong else []
+    assert list(check_finished(trace, f"lead-{mix('pick.q4', 'failed')}")) == problems
+
+
 def test_a_job_may_not_restart_without_bound():
     trace = tree_of(RACE, [("started", start, None) for start in range(50)])
     assert list(check_running(trace)) == ["pick.q4 has started 50 times"]

@@ -39,6 +39,7 @@ RULES = [
     ("Read changing facts", "catch(raise_())", "catch(step(raise_()))"),
     ("Nothing wins a race", "catch(parallel(ask(), model()))", "catch(parallel(ask(), model(), is_group=True))"),
     ("Clean up in plain code", "clean_up(flaky_effect())", "catch(clean_up(flaky_effect()))"),
+    ("Clean up in plain code after an error", "clean_up(call(agent(ask())))", "saga(call(agent(ask())))"),
 ]
 
 

@@ -61,7 +61,7 @@ PAST_FAULTS = {
         "",
     ),
     "retry_stalls_behind_clean_up": (
-        "agent(clean_up(parallel(call(agent(raise_(outage='fatal'))), call(agent(effect(takes=2))))))",
+        "agent(saga(parallel(call(agent(raise_(outage='fatal'))), call(agent(effect(takes=2))), is_group=True)))",
         "",
     ),
     "child_run_repeats_sub_agents": (
@@ -77,7 +77,7 @@ PAST_FAULTS = {
         "--incident move@2",
     ),
     "raised_failure_stays_after_import": (
-        "agent(clean_up(call(agent(raise_(outage='fatal')))))",
+        "agent(call(agent(raise_(outage='fatal'))))",
         "--incident move@1",
     ),
     "discarded_failure_breaks_an_imported_call": (
@@ -138,8 +138,8 @@ PAST_FAULTS = {
         "--mode threads --seed 30021 --style trees",
     ),
     "second_retry_reopens_an_earlier_failure": (
-        "agent(draft(), parallel(call(agent(raise_(outage='fatal')), part='steady'), clean_up(parallel("
-        "call(agent(raise_(outage='fatal'))), call(agent(raise_(outage='fatal')), part='steady')), part='fleeting'), "
+        "agent(draft(), parallel(call(agent(raise_(outage='fatal')), part='steady'), saga(parallel("
+        "call(agent(raise_(outage='fatal'))), call(agent(raise_(outage='fatal'))), is_group=True), part='fleeting'), "
         "part='fleeting'), approval())",
         "--seed 91074",
     ),

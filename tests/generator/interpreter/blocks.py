@@ -12,7 +12,7 @@ CAUGHT = (OutageError, runstate.NonRetryableError, runstate.TaskFailedError)
 
 
 class Block(NodeRun):
-    KINDS = frozenset({"raise", "catch", "clean-up", "own-timeout", "delay", "run", "limited", "draft"})
+    KINDS = frozenset({"raise", "catch", "saga", "clean-up", "own-timeout", "delay", "run", "limited", "draft"})
 
     async def run(self):
         match self.node["kind"]:
@@ -20,6 +20,8 @@ class Block(NodeRun):
                 self.raise_in_outage(self.node["outage"])
             case "catch":
                 return await self.commit(*await self.catch())
+            case "saga":
+                return await self.saga()
             case "clean-up":
                 return await self.clean_up()
             case "own-timeout":
@@ -47,6 +49,19 @@ class Block(NodeRun):
             return "done", [await self.run_children()]
         except CAUGHT:
             return "failed", []
+
+    async def saga(self):
+        """Undo after an error, and raise it. The next pass must get that error again, and then goes on."""
+        try:
+            result = await self.run_children()
+        except CAUGHT:
+            value = await self.commit("failed", [])
+            if (has_raised := self.marker("raised")).exists():
+                return value
+            has_raised.touch()
+            self.job.note("threw", self.tag)
+            raise
+        return await self.commit("done", [result])
 
     async def clean_up(self):
         call = self.job.call("effect", f"{self.tag}.clean")

@@ -14,6 +14,7 @@ from tests.generator.language.rules import broken_rules
 AROUND = {
     "{}": 5,
     "catch({})": 4,
+    "saga({})": 1,
     "step({})": 1,
     "step({}, attempts=8)": 1,
     "catch(step({}))": 1,
@@ -38,6 +39,15 @@ FAILING = {
     "raise_()": 1,
     "call(agent(raise_(outage='fatal')))": 1,
 }
+# A branch that undoes its work after an error. With the default `follow`, its last step is that of a `finally` block.
+SAGAS = {"saga({})": 2, "saga({}, follow='keyed-step')": 2, "step(saga({}))": 1}
+PAYMENTS = {
+    "flaky_effect()": 2,
+    "call(agent(raise_(outage='fatal'), effect()))": 4,
+    "step(call(agent(raise_(outage='fatal'), effect())))": 1,
+    "sub_agents(agent(raise_(outage='fatal'), effect()))": 1,
+}
+SAGA_SHARE = 0.25  # of the failing branches
 OTHER_COUNTS = {1: 1, 2: 3, 3: 2}
 FAILING_COUNTS = {0: 1, 1: 6, 2: 2}
 
@@ -49,9 +59,15 @@ def draw_fan_out(seed, mode):
     options = pick(rng, JOINS)
     while True:
         branches = [pick(rng, OTHERS) for _ in range(pick(rng, OTHER_COUNTS))]
-        branches += [pick(rng, FAILING) for _ in range(pick(rng, FAILING_COUNTS))]
+        branches += [_draw_failing(rng) for _ in range(pick(rng, FAILING_COUNTS))]
         rng.shuffle(branches)
         program = read(frame(around.format(f"parallel({', '.join(branches)}{options})"), pick(rng, ENDINGS)))
         if not broken_rules(program, mode):
             program["queue"] = pick(rng, QUEUES)
             return vary_durations(rng, program)
+
+
+def _draw_failing(rng):
+    if rng.random() < SAGA_SHARE:
+        return pick(rng, SAGAS).format(f"effect(), {pick(rng, PAYMENTS)}")
+    return pick(rng, FAILING)

@@ -36,6 +36,7 @@ DEFAULTS = {
     "raise": {"outage": "once"},
     "result": _DECISION | {"seconds": None},
     "run": {"is_keyless": False},
+    "saga": _CHOICE,
     "start-time": _CHOICE,
     "step": {"attempts": 1, "identity": "arguments", "is_hidden": False},
     "sub-agents": _CHOICE | PLAIN_GATHER | {"catches": False, "has_progress": False},

@@ -5,7 +5,9 @@ from tests.generator.language.programs import walk_own
 MESSAGE_WAITS = {"ask", "approval", "receive", "receive-any", "timer", "consultation"}
 JOB_WAITS = {"call", "sub-agents", "race", "timeout", "result", "retry", "consultation", "child", "gather"}
 WAITS = MESSAGE_WAITS | JOB_WAITS
-ERRORS = {"raise", "flaky-effect"}
+RAISING = {"raise", "saga"}  # whose errors no record decides
+ERRORS = RAISING | {"flaky-effect"}
+CATCHING = {"catch", "saga"}
 
 
 def broken_rules(program, mode):
@@ -24,7 +26,7 @@ def is_step(node):
 
 def may_leave_branches(node):
     """Return whether a node can go on while work that it has started is still running."""
-    goes_on = node["kind"] == "catch" or node.get("attempts", 1) > 1
+    goes_on = node["kind"] in CATCHING or node.get("attempts", 1) > 1
     return node["kind"] == "own-timeout" or (goes_on and "parallel" in kinds_in(node))
 
 
@@ -54,7 +56,7 @@ def _broken_by(node, above, mode):
             yield "Decide a race between threads inside a step."
         case "own-timeout":
             yield from _broken_by_timeout(node, inside, mode)
-        case "catch":
+        case "catch" | "saga":
             yield from _broken_by_catch(node)
         case "clean-up":
             yield from _broken_by_clean_up(node, around, inside)
@@ -86,16 +88,16 @@ def _broken_by_timeout(node, inside, mode):
 
 def _broken_by_catch(node):
     for each in outside_steps(node):
-        if each["kind"] == "raise":
+        if each["kind"] in RAISING:
             yield "Read changing facts in a step, such as whether a service is down."
         if each["kind"] == "parallel" and not (each["is_group"] or each["settles"]) and kinds_in(each) & WAITS:
             yield "Nothing wins a race against a wait, so do not go on without the branch that has one."
 
 
 def _broken_by_clean_up(node, around, inside):
-    """A step makes the error before it final. Only a retry of an agent reopens one: that of a sub-agent."""
-    if "catch" in around:
-        if any(each["kind"] == "raise" for each in outside_steps(node)):
+    """A step makes the error before it final, also that of a sub-agent."""
+    if around & CATCHING:
+        if any(each["kind"] in RAISING for each in outside_steps(node)):
             yield "Read changing facts in a step, such as whether a service is down."
-    elif inside & (ERRORS | JOB_WAITS) and not (node["when"] == "finally" and inside <= {"call", "parallel"}):
+    elif inside & (ERRORS | JOB_WAITS):
         yield "Clean up in plain code after an error that a later attempt should not get."

@@ -68,6 +68,7 @@ TEMPLATES = {
     "step": "@runstate.step{step_options}\nasync def {id}():\n\t{body}\nawait {id}()",
     "parallel": "{parallel}",
     "catch": "with suppress({caught}):\n\t{body}\n{commit}",
+    "saga": 'try:\n\t{body}\nexcept ({caught}):\n\t{commit}\n\tif is_first_time("{id}"):\n\t\traise\nelse:\n\t{commit}',
     "clean-up when=except": 'try:\n\t{body}\nexcept ({caught}):\n\tawait effect_step("{id}.clean")\n\traise',
     "clean-up": 'try:\n\t{body}\nfinally:\n\tawait effect_step("{id}.clean")',
     "run is_keyless=True": 'with runstate.use(runstate.child("part")):  # {id}\n\t{body}',

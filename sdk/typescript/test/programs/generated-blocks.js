@@ -14,7 +14,7 @@ function isCaught(error) {
 }
 
 export class Block extends NodeRun {
-  static KINDS = new Set(['raise', 'catch', 'clean-up', 'own-timeout', 'delay', 'run', 'limited', 'draft']);
+  static KINDS = new Set(['raise', 'catch', 'saga', 'clean-up', 'own-timeout', 'delay', 'run', 'limited', 'draft']);
 
   async run() {
     switch (this.node.kind) {
@@ -23,6 +23,8 @@ export class Block extends NodeRun {
         return this.value;
       case 'catch':
         return this.commit(...(await this.catch()));
+      case 'saga':
+        return this.saga();
       case 'clean-up':
         return this.cleanUp();
       case 'own-timeout':
@@ -49,6 +51,21 @@ export class Block extends NodeRun {
       if (!isCaught(error)) throw error;
       return ['failed', []];
     }
+  }
+
+  /** Undoes after an error, and throws it. The next pass must get that error again, and then goes on. */
+  async saga() {
+    let result;
+    try {
+      result = await this.runChildren();
+    } catch (error) {
+      if (!isCaught(error)) throw error;
+      const value = await this.commit('failed', []);
+      if (!touch(this.marker('raised'))) return value;
+      this.job.note('threw', this.tag);
+      throw error;
+    }
+    return this.commit('done', [result]);
   }
 
   async cleanUp() {
