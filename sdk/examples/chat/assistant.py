@@ -29,7 +29,7 @@ def read_page() -> str:
 
 @runstate.step
 def book() -> str:
-    return "booked" if runstate.ask("Book the flight?") is True else "declined"
+    return "booked" if runstate.ask("Book flight AZ 421?") is True else "declined"
 
 
 FUNCTIONS = {"read_page": read_page, "book": book}

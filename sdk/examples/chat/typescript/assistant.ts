@@ -12,7 +12,7 @@ const load = runstate.step(db.transcript, { name: 'load' });
 const setReply = (number: number, reply: string) => db.setReply(number, reply, runstate.context()!.jobId!);
 const save = runstate.step(setReply, { name: 'save' });
 const readPage = runstate.step(() => 'Flights leave daily.', { name: 'read_page' }); // stands for a browser
-const askToBook = async () => ((await runstate.ask('Book the flight?')) === true ? 'booked' : 'declined');
+const askToBook = async () => ((await runstate.ask('Book flight AZ 421?')) === true ? 'booked' : 'declined');
 const book = runstate.step(askToBook, { name: 'book' });
 
 const functions: Record<string, () => Promise<string>> = { read_page: readPage, book };
