@@ -31,12 +31,21 @@ from typing import Any
 from runstate._operations.billing.budgets import is_split
 from runstate._operations.call_tracking import resuming, save_variables, setting
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.state.routines import ROUTINE, RUNNING, Execution, current_runner, outside_history
+from runstate._operations.durable.engine.branches import seconds_to_spread
+from runstate._operations.durable.state.routines import (
+    ROUTINE,
+    RUNNING,
+    Execution,
+    Routine,
+    current_runner,
+    outside_history,
+)
 from runstate._operations.job_context import JOB, JobContext
 from runstate._operations.pool_work import POOL_JOB, is_settled
 from runstate._runtime.frame_leases import stack
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import ConfigError, NonRetryableError
+from runstate.signals import wait_blocking
 from runstate.verbs.runs import POOL_USE, USE, Run, Use, outlives_job, used_run
 
 FIELDS_MAX = 32  # of a queue's item, among which a reply is looked for
@@ -154,12 +163,24 @@ def _hook_pools() -> None:
         work = partial(function, *args, **kwargs)
         # A thread that `submit` starts belongs to the pool, so it must see neither an owner nor a starter.
         if _has_owner() or IN_FAKE_JOB.get():
-            return Context().run(submit, pool, partial(copy_context().run, _run_for_owner, work))
+            future = Context().run(submit, pool, partial(copy_context().run, _run_for_owner, work))
+            if (routine := ROUTINE.get()) is not None:
+                vars(future)["set_running_or_notify_cancel"] = partial(_start_work, _weak(routine), _weak(future))
+            return future
         work = partial(_run_without_owner, work, _STARTER.get(), has_context=not _is_stray())
         with setting(_STARTER, None):  # other libraries' patches of `submit` need the rest of the context
             return submit(pool, work)
 
     ThreadPoolExecutor.submit = submit_for_owner  # type: ignore[method-assign,assignment]
+
+
+def _start_work(routine_of: Callable[[], Routine | None], future_of: Callable[[], Future[Any] | None]) -> bool:
+    """After an error in a durable job, keep queued work cancellable for a moment, as `Executor.map` needs."""
+    future = future_of()
+    assert future is not None  # the pool is calling its method
+    if (routine := routine_of()) is not None and not future.cancelled() and (seconds := seconds_to_spread(routine)):
+        wait_blocking(routine.execution.end.closed, seconds)
+    return type(future).set_running_or_notify_cancel(future)
 
 
 def _run_for_owner[T](work: Callable[[], T]) -> T:

@@ -295,9 +295,9 @@ def test_a_divergence_names_a_blocked_event_loop(scene):
 
     async def program():
         branch = asyncio.ensure_future(sibling())
-        if not scene.again:
-            await branch
-        blocking()
+        if scene.again:
+            blocking()
+        await branch
         await runstate.areceive("ok")
 
     result = scene.restart(program, approve=True, **STUCK)

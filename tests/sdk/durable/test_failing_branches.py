@@ -9,6 +9,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
+from runstate._operations.durable.engine import turns
 from tests.sdk.durable.scene import STUCK, until, wait_for
 from tests.sdk.support.workers import serving
 
@@ -189,13 +190,79 @@ def test_an_error_stays_final_if_a_step_has_undone_work_because_of_it(scene, has
     assert scene.effects == ["book", "try charge", "release"]
 
 
-# ---------------------------------------------------------------------- limits, which the SDK reports
+# ---------------------------------------------------------------------- callers that give up
 
 
-def test_a_divergence_names_the_clean_up_of_a_cancelled_branch(scene):
+def test_a_timeout_that_no_call_has_followed_does_not_fire_at_the_next_attempt(scene, monkeypatch):
+    monkeypatch.setattr(turns, "TIMEOUT_MARGIN_SECONDS", HANG_SECONDS)
+
+    @step
+    async def look_up():
+        scene.effects.append("look up")
+        await until(lambda: "timed out" in scene.effects)
+        return "shipped"
+
+    async def program():
+        call = asyncio.ensure_future(look_up())
+        if runstate.context().attempt == 1:
+            await until(lambda: scene.effects)
+        try:
+            return await asyncio.wait_for(call, 0.05 if runstate.context().attempt == 1 else HANG_SECONDS)
+        except TimeoutError:
+            scene.effects.append("timed out")
+            raise
+
+    assert scene.run(program, attempts=2) == "shipped"
+    assert scene.effects == ["look up", "timed out"]
+
+
+def test_a_timeout_that_a_call_has_followed_fires_at_the_next_attempt_too(scene):
+    async def program():
+        try:
+            return await asyncio.wait_for(scene.work("quote", 0.1), 0.05)
+        except TimeoutError:
+            await scene.flaky("list price")
+            return "list price"
+
+    assert scene.run(program, attempts=2) == "list price"
+
+
+def test_a_step_whose_caller_a_failure_has_cancelled_is_not_late_in_later_replays(scene):
+    @step
+    async def quote(what):
+        if what == "flight" and scene.first_time("outage"):
+            raise ConnectionError("no answer")
+        await until(lambda: "failed" in scene.effects)
+        return what
+
+    async def collect(offers, what):
+        offers.append(await quote(what))
+
+    async def program():
+        offers = []
+        try:
+            await in_group(collect(offers, "hotel"), collect(offers, "flight"))
+        except ConnectionError:
+            scene.effects.append("failed")
+            raise
+        scene.effects.append(offers)
+        await runstate.areceive("ok")
+
+    scene.restart(program, approve=True)
+    assert scene.effects == ["failed", ["hotel", "flight"], "|", ["hotel", "flight"]]
+
+
+@pytest.mark.parametrize("has_call_left", [False, True])
+def test_a_replay_reaches_the_clean_up_of_a_cancelled_branch_unless_a_new_call_precedes_it(
+    scene, monkeypatch, has_call_left
+):
+    monkeypatch.setattr(turns, "TIMEOUT_MARGIN_SECONDS", 0)
+
     async def work():
         try:
             await scene.work("upload", 0.1)
+            if has_call_left:
+                await scene.act("publish")
         finally:
             await scene.act("clean up")
 
@@ -204,10 +271,12 @@ def test_a_divergence_names_the_clean_up_of_a_cancelled_branch(scene):
         if scene.first_time("error"):
             raise ConnectionError("no answer")
 
-    assert "clean up in plain code" in scene.run(lambda: in_group(work(), fail_once()), **STUCK)
+    ending = scene.run(lambda: in_group(work(), fail_once()), **STUCK)
+    assert "clean up in plain code" in ending if has_call_left else ending == [None, None]
+    assert scene.effects == ["clean up"]
 
 
-def test_a_divergence_names_a_slot_around_a_step(scene):
+def test_a_replay_overtakes_a_record_whose_caller_lacks_a_slot(scene):
     async def work(name):
         await until(lambda: (name == "a") != scene.again or holders)
         async with scene.client.slots(scene.name, max=1):
@@ -220,7 +289,8 @@ def test_a_divergence_names_a_slot_around_a_step(scene):
         await runstate.areceive("ok")
 
     holders = []
-    assert "take it inside the step" in scene.restart(program, approve=True, **STUCK)
+    assert scene.restart(program, approve=True, **STUCK) is None
+    assert scene.effects == ["a", "b", "|"]
 
 
 def test_a_timeout_that_fires_only_in_a_replay_fails_the_attempt(scene):

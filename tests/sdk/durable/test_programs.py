@@ -462,20 +462,6 @@ def test_a_compensated_error_is_final(scene, caplog):
     assert caplog.text.count("failed after it had only replayed its history") == 3
 
 
-def test_an_error_is_final_once_a_step_has_started_in_its_slot(scene):
-    async def program():
-        limit = asyncio.Semaphore(2)
-
-        async def one(n):
-            async with limit:
-                await (scene.work(n, 0.1) if n else scene.flaky("0"))
-
-        await asyncio.gather(*map(one, range(4)))
-
-    assert "TimeoutError: no answer" in scene.run(program, **STUCK)
-    assert scene.effects == ["try 0"]
-
-
 def test_a_step_repeats_after_an_outage(scene):
     @step
     async def sub():

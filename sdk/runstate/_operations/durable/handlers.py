@@ -136,6 +136,9 @@ async def _note_failure(call: DurableCall, error: BaseException) -> None:
     job_id = delivery.message["taskId"]
     is_failure = not ends_attempt(error)
     changed = is_failure and (await call.discard_tails() or bool(call.store.history.doubted_in(HANDLER)))
+    if is_failure:
+        with call.store.lock:  # a stall may have had another cause, so the next attempt withholds the errors again
+            call.store.discard(call.store.history.records_with("keeps"))
     records = call.store.history.records_in(HANDLER)
     if changed or call.store.has_appended or not any(each.kind == "step" for each in records):
         return

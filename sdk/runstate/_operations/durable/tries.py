@@ -13,6 +13,7 @@ from runstate._operations.durable.engine.calls import LOGGED_CHARACTERS, Durable
 from runstate._operations.durable.history.content import failure_text, shorten
 from runstate._operations.durable.history.rules import HANDLER
 from runstate._operations.durable.state import polls
+from runstate._operations.durable.state.restarts import Restart
 from runstate._operations.durable.state.routines import OTHER_JOBS, Execution, Routine, current_runner
 from runstate._runtime.reporting import report
 from runstate.errors import RunstateError
@@ -82,8 +83,7 @@ def _note_raised(routine: Routine, error: Exception) -> None:
         if routine.is_left:
             return
         routine.ending = "raised"
-        while routine.waiting:  # their turns may never come
-            routine.waiting.popitem()[1].set()
+        routine.wake_all()  # their turns may never come
         is_interrupted = routine.is_unwinding or execution.job.has_ended
         if routine.number != HANDLER and not (is_interrupted or execution.check or ends_attempt(error)):
             execution.end.withdraw(routine.pauses)
@@ -117,11 +117,16 @@ def after_error(routine: Routine, error: BaseException) -> bool:
             if isinstance(error, RetryLater) and not is_early:
                 polls.begin(execution.store, routine.numbers)
             failures = [] if ends_attempt(error) else passing_errors.find_causes(routine, error)
+            is_left_over = passing_errors.are_left_over(routine, failures) and not is_final(execution, error)
+            if is_left_over:
+                passing_errors.release_last_kept(routine)
             passing_errors.doubt(routine, failures + routine.results.followed_failures(error))
     except RunstateError as full:
         execution.end.stop(full)
         return True
-    return False
+    if is_left_over:
+        execution.end.stop(Restart("another of its failed calls has yet to run again"))
+    return is_left_over
 
 
 def _raise_if_model_has_failed(routine: Routine) -> None:

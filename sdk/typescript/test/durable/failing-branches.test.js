@@ -103,7 +103,7 @@ describe('a passing error', { concurrency: true }, () => {
   });
 });
 
-test('a divergence names a slot around a step', async (scene) => {
+test('a replay overtakes a record whose caller lacks a slot', async (scene) => {
   let isHeld;
   const work = async (name) => {
     await eventually(() => (name === 'a') !== scene.again || isHeld);
@@ -118,5 +118,6 @@ test('a divergence names a slot around a step', async (scene) => {
     await Promise.all([work('a'), work('b')]);
     await receive('ok');
   };
-  assert.match(await scene.restart(program, { approve: true, ...STUCK }), /take it inside the step/);
+  assert.equal(await scene.restart(program, { approve: true, ...STUCK }), null);
+  assert.deepEqual(scene.effects, ['a', 'b', '|']);
 });

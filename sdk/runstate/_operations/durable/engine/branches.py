@@ -1,6 +1,10 @@
-"""After a wait, let a routine's other branches make calls until they are idle or the time is up.
+"""Pace a routine's other branches after one of them has paused or failed.
 
-Otherwise a slow approval in one branch would hold up the work of all others until it arrives.
+After a wait, they make calls until they are idle or the time is up. Otherwise a slow approval in one branch would hold
+up the work of all others until it arrives.
+
+After an error, they start nothing until it has had time to end the routine. Otherwise the branch that gets the failed
+one's permit would start a step, which makes the error final.
 """
 
 from __future__ import annotations
@@ -37,6 +41,25 @@ async def let_siblings_continue(routine: Routine, wait: Wait, *, blocking: bool)
             turns = turns + 1 if await _pass_turn(routine, wait, blocking=blocking) else IDLE_TURNS
             if routine.busy or routine.active_at != active_at:
                 turns = 0
+
+
+async def let_error_spread(routine: Routine, wait: Wait, *, blocking: bool) -> None:
+    """Return once a branch may start a call. `wait` is that of the call."""
+    turns = 0
+    while routine.error_at is not None and not routine.is_closed and not (blocking and in_a_loop()):
+        if seconds_to_spread(routine):
+            turns = 0
+            await wait(routine.execution.end.closed, IDLE_SECONDS / 2)
+        elif turns < IDLE_TURNS:
+            turns = turns + 1 if await _pass_turn(routine, wait, blocking=blocking) else IDLE_TURNS
+        else:
+            routine.error_at = None
+
+
+def seconds_to_spread(routine: Routine) -> float:
+    """Return the time that the routine's last error has left to end it."""
+    error_at = routine.error_at
+    return 0 if error_at is None else max(error_at + IDLE_SECONDS - clock.monotonic(), 0)
 
 
 async def _pass_turn(routine: Routine, wait: Wait, *, blocking: bool) -> bool:

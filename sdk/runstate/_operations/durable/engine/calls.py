@@ -133,15 +133,20 @@ class DurableCall:
                 self.routine.results.write()
                 self.routine.facts.write()
                 record, written = self.store.append(kind, self.routine.number, body, **fields)
+                if self.routine.replay.awaited is not None:  # a step that has overtaken may free a permit now
+                    self.execution.note_progress()
         except RunstateError as error:
             raise self.interrupt(error) from None
         if record.failed:  # before the write ends, or a crash could leave a record that no log has
             self._report_failure(record, level)
+            self.routine.note_error()  # an outcome ahead of it in the line may free a permit first
         if kind in STARTS:
             self.start = record
             await self.wait(written)
         else:
             await self.hand_over(written)
+        if record.failed:
+            self.routine.note_error()
         if isinstance(written.reason, RunstateError) and "missedAnswer" in written.reason.details:
             raise self.interrupt(Restart("one of its waits was answered just as it ended"))
         if written.reason is not None or not written.is_set():

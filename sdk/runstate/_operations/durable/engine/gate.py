@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.engine import passing_errors, turns
+from runstate._operations.durable.engine import branches, overtaking, passing_errors, turns
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.engine.queue_slots import QUEUE_SLOTS
 from runstate._operations.durable.history.rules import HANDLER
@@ -79,9 +79,9 @@ def running(call: DurableCall) -> Iterator[None]:
 
 
 async def _wait_for_admission(call: DurableCall) -> None:
-    """Wait until the replay has ended. A check enters only a step that has records."""
+    """Wait until the replay has ended, or needs the step to run. A check enters only a step that has records."""
     execution = call.execution
-    await turns.wait_for_turn(call, None)
+    await turns.wait_for_turn(call, None, own=overtaking.open_start(call))
     if execution.check is not None and not (call.start and call.store.history.has_calls(call.start.number)):
         await turns.stop_checking(call)
     for slot in QUEUE_SLOTS.get():
@@ -89,6 +89,8 @@ async def _wait_for_admission(call: DurableCall) -> None:
         slot.raise_if_refused()
     if not _is_model_call(call):  # or a crash could lose the reply that asked for the work
         await _wait_for_responses(call)
+    if not call.is_own:
+        await branches.let_error_spread(call.routine, call.wait, blocking=call.blocking)
     await _confirm(call)
 
 

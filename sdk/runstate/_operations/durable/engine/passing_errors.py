@@ -12,7 +12,7 @@ from contextlib import suppress
 from runstate._operations.consuming.verdicts import causes_of, follows_failed_job
 from runstate._operations.durable.history.rules import HANDLER, Record
 from runstate._operations.durable.state.routines import Routine
-from runstate._operations.durable.warnings.divergence import repair_advice
+from runstate._operations.durable.warnings.divergence import ONE_PERMIT, repair_advice
 from runstate.errors import NonRetryableError
 
 
@@ -38,7 +38,25 @@ def doubt(routine: Routine, failures: list[Record]) -> None:
     elif failures and routine.number == HANDLER:
         first = min(each.ends or each.number for each in failures)
         advice = repair_advice(routine.execution.task_id, first)
-        routine.execution.job.remedy = f"This error is final, because a later call depends on it. {advice}"
+        hint = f" {ONE_PERMIT}" if routine.has_branches else ""
+        routine.execution.job.remedy = f"This error is final, because a later call depends on it. {advice}{hint}"
+
+
+def are_left_over(routine: Routine, failures: list[Record]) -> bool:
+    """Return whether a routine that has failed before has made progress, and has raised only errors from back then.
+
+    A handler that collects errors may raise one at a time. Each would otherwise use an attempt for the same outage.
+    """
+    history = routine.execution.store.history
+    new = [each for each in history.records_in(routine.number) if each.number > routine.replay.newest]
+    has_advanced = any(each.kind != "note" for each in new) and not any(each.failed for each in new)
+    return has_advanced and bool(failures and history.notes_in(routine.number, "doubts"))
+
+
+def release_last_kept(routine: Routine) -> None:
+    """Let the next pass withhold the error that `stuck` has kept last, now that another one is gone."""
+    store = routine.execution.store
+    store.discard(store.history.notes_in(routine.number, "keeps")[-1:])
 
 
 def discard_doubted(routine: Routine) -> None:

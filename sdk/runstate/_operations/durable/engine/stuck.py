@@ -11,7 +11,7 @@ from runstate._operations.durable.warnings.divergence import (
     BLOCKED_LOOP,
     CANCELLED_BEFORE,
     CHANGED_QUESTION,
-    HELD_SLOT,
+    HELD_PERMITS,
     NO_MODEL_CALL,
     describe,
     explain,
@@ -41,12 +41,12 @@ def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) ->
         return ending
     if doubted := routine.replay.doubted:
         try:
-            note = drop_none(keeps=[each.number for each in doubted], build=store.history.build)
-            store.append("note", routine.number, note)
+            for each in doubted[:-1] or doubted:  # together they may hold all permits, so the last is tried alone
+                store.append("note", routine.number, drop_none(keeps=[each.number], build=store.history.build))
         except RunstateError as full:
             return full
         return Restart("one of its later calls depends on an error that it has raised")
-    cause = explain(awaited, routine.unmatched, call.made)
+    cause = routine.stall_causes.get(awaited) or explain(awaited, routine.unmatched, call.made)
     hints = _hints(call, is_certain=is_certain)
     if call.execution.check != "result" and (tail := routine.replay.to_discard_if_stuck()):
         store.discard_tails(tail)
@@ -58,7 +58,9 @@ def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) ->
     has_model_call = any(each.kind == "model" for each in store.history.records_with("key"))
     if not (has_model_call or cause == CHANGED_QUESTION):
         hints.insert(0, NO_MODEL_CALL)
-    return _divergence(call, awaited, " ".join([cause, *hints]), is_certain=is_certain)
+    message = _divergence(call, awaited, " ".join([cause, *hints]), is_certain=is_certain)
+    may_hold_permits = call.made is not None and not is_certain and call.execution.check is None
+    return DivergedError(f"{message} {HELD_PERMITS}" if may_hold_permits else message)
 
 
 def _hints(call: DurableCall, *, is_certain: bool) -> list[str]:
@@ -66,29 +68,27 @@ def _hints(call: DurableCall, *, is_certain: bool) -> list[str]:
     hints = []
     if call.gave_up_after is not None:
         hints.append(CANCELLED_BEFORE)
-    if call.execution.job.holds_resources and not is_certain:
-        hints.append(HELD_SLOT)
     if call.blocking and in_a_loop() and not is_certain:
         hints.append(BLOCKED_LOOP)
     return hints
 
 
-def _divergence(call: DurableCall, awaited: Record, cause: str, *, is_certain: bool) -> DivergedError:
+def _divergence(call: DurableCall, awaited: Record, cause: str, *, is_certain: bool) -> str:
     execution = call.execution
     then = call.routine.replay.next_start(awaited.number)
     within = "" if is_certain else f" within {execution.stall_seconds:g} s"
     after = "" if then is None else f", and {describe(then)} comes after it"
     problem = f"the handler did not repeat {describe(awaited)}{within}{after}. {cause}"
     if execution.check is not None:
-        return DivergedError(problem)
+        return problem
     if other_builds(call.store):
-        return DivergedError(f"{problem} Another build has recorded the job.")
+        return f"{problem} Another build has recorded the job."
     if execution.settings.has_undo:
-        return DivergedError(f"{problem} {STARTS_OVER}")
+        return f"{problem} {STARTS_OVER}"
     remedy = NEEDS_OLD_CODE if call.store.history.build is None else NEEDS_OWN_BUILD
     if execution.settings.version > 1:
         remedy = f"raise version=, keep the old code for `runstate.job_version() <= {call.store.version}`, and retry it"
-    return DivergedError(
+    return (
         f"{problem} If the job's code has changed, {remedy}. "
         "Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a "
         'session: see "Replayable handlers" in the manual. To repeat all work '

@@ -7,6 +7,7 @@ import math
 from typing import NoReturn
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX
+from runstate._operations.durable.engine import overtaking
 from runstate._operations.durable.engine.branches import IDLE_SECONDS
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.engine.stuck import end_stuck_replay
@@ -20,8 +21,11 @@ TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than 
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
 
 
-async def wait_for_turn(call: DurableCall, record: Record | None) -> None:
-    """Wait until the earlier records of the routine have been returned. For None, that is all of them."""
+async def wait_for_turn(call: DurableCall, record: Record | None, *, own: Record | None = None) -> None:
+    """Wait until the earlier records of the routine have been returned. For None, that is all of them.
+
+    With a record of its `own`, the call overtakes them if the replay stands still.
+    """
     execution = call.execution
     routine = call.routine
     since = None
@@ -38,16 +42,25 @@ async def wait_for_turn(call: DurableCall, record: Record | None) -> None:
             stall = min(execution.stall_seconds, CERTAIN_STALL_SECONDS if is_certain else math.inf)
             now = execution.now()
             since = now if since is None else since
-            seconds = max(since, execution.progress_at) + stall - now
-            if seconds <= 0:
-                raise call.interrupt(end_stuck_replay(call, awaited, is_certain=is_certain))
+            idle = now - max(since, execution.progress_at)
+            seconds = stall - idle
+            if own is not None and not is_certain:
+                if (patience := overtaking.patience(call, awaited)) > idle:
+                    seconds = min(seconds, patience - idle, overtaking.BRIEF_SECONDS)  # the next record may get less
+                elif record is not None or overtaking.may_run_ahead(call):
+                    overtaking.overtake(call, own, awaited)
+                    return
+            if idle >= stall:
+                if not routine.running:  # or a step that has overtaken may yet free its permit
+                    raise call.interrupt(end_stuck_replay(call, awaited, is_certain=is_certain))
+                since = now
             turn = routine.waiting.setdefault(record, Flag())
         await call.wait(AnyOf([turn, execution.end.closed]), max(seconds, IDLE_SECONDS / 2))
 
 
 async def take_turn(call: DurableCall, record: Record) -> None:
     """Wait until a record may return to its caller. The caller then passes the turn on."""
-    await wait_for_turn(call, record)
+    await wait_for_turn(call, record, own=record)
     if record.kind in STARTS:
         if not call.blocking:
             await asyncio.sleep(0)  # as a live call does, or parallel tasks would run in another order
@@ -55,6 +68,8 @@ async def take_turn(call: DurableCall, record: Record) -> None:
     if due_at := call.routine.give_ups.due_at(record):
         await _wait_until(call, due_at)
     await call.hand_over()
+    if record.failed:
+        call.routine.note_error()
 
 
 async def play(call: DurableCall, *records: Record | None) -> None:

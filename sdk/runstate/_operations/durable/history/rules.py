@@ -209,20 +209,32 @@ class History:
         """Return what a failure of a routine discards: its tail, and those of its steps that will run again.
 
         A retry would otherwise replay the reply that made it fail. An outage is no fault of the replies, so it discards
-        only the errors after them. `unanswered` says that the last call got no response.
+        only the errors after them. `unanswered` says that the last call got no response. The give-ups that no call has
+        followed go too, or the retry would time out again.
         """
-        tails = list(self._open_tails(routine))
-        calls = (record for tail in tails for record in tail if record.kind == "model")
+        tails = dict(self._open_tails(routine))
+        calls = (record for tail in tails.values() for record in tail if record.kind == "model")
         last = max(calls, key=lambda record: record.number, default=None)
         if unanswered or (last is not None and last.failed and last.body.get("status") not in _BAD_REQUEST):
-            for tail in tails:
+            for tail in tails.values():
                 del tail[: max((at + 1 for at, record in enumerate(tail) if not record.failed), default=0)]
-        return sorted((record for tail in tails for record in tail), key=lambda record: record.number)
+        discarded = {record for tail in tails.values() for record in tail}
+        give_ups = [note for number in tails for note in self._last_give_ups(number, discarded)]
+        return sorted([*discarded, *give_ups], key=lambda record: record.number)
 
-    def _open_tails(self, routine: int) -> Iterator[list[Record]]:
+    def _last_give_ups(self, routine: int, discarded: set[Record]) -> Iterator[Record]:
+        """Yield the give-ups that no remaining call follows. The start of the abandoned step itself does not count."""
+        later_keys = set[str]()
+        for record in reversed(self.records_in(routine)):
+            if "key" in record.body and record not in discarded:
+                later_keys.add(record.body["key"])
+            elif "abandoned" in record.body and later_keys <= {record.body["abandoned"]}:
+                yield record
+
+    def _open_tails(self, routine: int) -> Iterator[tuple[int, list[Record]]]:
         tail = self.tail(routine)
         repeated = {record.ends for record in tail}
-        yield tail
+        yield routine, tail
         for record in self.records_in(routine):
             if record.kind == "step" and (record.number in repeated or record.number not in self._outcomes):
                 yield from self._open_tails(record.number)
@@ -260,6 +272,8 @@ class Replay:
         doubted: The errors that this pass withholds, so that their calls run again.
         unclaimed: The records that no call may come for, and whose turns therefore pass by themselves.
         guesses: The starts that it has given to calls which lack some of their traits.
+        overtaken: The numbers of the records at which this pass or an earlier one has left the recorded order.
+        newest: The number of the routine's last record before this pass, or 0.
     """
 
     def __init__(self, history: History, routine: int) -> None:
@@ -268,6 +282,9 @@ class Replay:
         self.doubted = history.doubted_in(routine)
         records = [each for each in history.valid_in(routine) if each not in self.doubted]
         self.unclaimed: set[Record] = set()
+        self.overtaken = history.listed_in(routine, "overtaken")
+        self.newest = max((each.number for each in history.records_in(routine)), default=0)
+        self._unordered_until = -1.0  # a place
         self._due = OrderedDict((each.number, each) for each in records if each.takes_turn)
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
         identities = {each: key.partition("#")[0] for key, each in self._by_key.items()}
@@ -354,6 +371,16 @@ class Replay:
         """Return whether a record may be returned now or, for None, whether a live call may start."""
         awaited = self.awaited
         return awaited is None or (record is not None and record.place <= awaited.place)
+
+    @property
+    def is_unordered(self) -> bool:
+        """Whether a call has overtaken a record that has yet to be returned."""
+        awaited = self.awaited
+        return awaited is not None and awaited.place <= self._unordered_until
+
+    def note_overtaking(self, own: Record, awaited: Record) -> None:
+        """Suspend the order until both records, and all between them, have been returned."""
+        self._unordered_until = max(self._unordered_until, own.place, awaited.place)
 
     def turn_field(self) -> dict[str, int]:
         """Return the field that places a new note before the awaited record, if there is one."""

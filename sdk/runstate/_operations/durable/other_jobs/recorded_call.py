@@ -199,6 +199,7 @@ class RecordedCall:
             self._results.returned.add(ending)
             if task["state"] != "SUCCEEDED":
                 self._results.failures[task["id"]].append(ending)
+                self._routine.note_error()
         return task
 
     # ------------------------------------------------------------------ live work

@@ -33,6 +33,9 @@ class GiveUps:
         """Return the seconds after which the caller of a call has given up on it before, if it has."""
         note = self._notes.get(key)
         seconds: float | None = None if outcome is None else outcome.body.get("abandonedAfter")
+        is_recent_outcome = outcome is not None and outcome.ends and outcome.number > self._store.origin.last_old_record
+        if note is None and is_recent_outcome:  # a failure has discarded the note
+            return None
         # A later outcome that does not mention it belongs to another attempt, whose caller has waited.
         if note is None or (seconds is None and outcome is not None and outcome.number > note.number):
             return seconds

@@ -267,7 +267,9 @@ class Routine:
         task: The task that runs it, or None if it is synchronous.
         runner: That task or its thread. None after a cancelled call, whose missing record would look like a divergence.
         unmatched: Its calls that had no record although records were left.
+        stall_causes: What it did instead of a record, as of when that was overtaken.
         errors: The errors that its steps have raised in it, with their outcomes.
+        error_at: When one of its calls has failed, by `clock.monotonic`, until that error has had time to end it.
         tools: Follows the tool calls of its responses.
         restored: The changes of its steps' arguments that its replay has made.
         embeddings: Those that it has requested, if it is a step.
@@ -316,7 +318,9 @@ class Routine:
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
+        self.stall_causes: dict[Record, str] = {}
         self.errors: list[tuple[BaseException, Record]] = []
+        self.error_at: float | None = None
         self.tools = execution.tools if parent is None else ToolWatch(execution.settings.repeatable_tools)
         self.restored: Restored = {}
         self.embeddings = Embeddings(store, number)
@@ -405,6 +409,15 @@ class Routine:
                 for each in (record, *passed, replay.awaited):
                     if (turn := self.waiting.pop(each, None)) is not None:
                         turn.set()
+
+    def wake_all(self) -> None:
+        """Wake all calls that wait for their turns. Hold the store's lock."""
+        for each in list(self.waiting):
+            self.waiting.pop(each).set()
+
+    def note_error(self) -> None:
+        """Note that a call has failed, so that other branches start nothing for a moment."""
+        self.error_at = clock.monotonic()
 
     def skip(self, record: Record) -> None:
         """Let the turn of a record pass without its caller. Other calls may still wait for it."""

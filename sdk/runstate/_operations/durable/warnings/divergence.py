@@ -31,8 +31,12 @@ CANCELLED_BEFORE = (
     "The waiting call was cancelled in an earlier attempt, and is not this time. If a task group cancelled it for "
     "another branch's error, and a `finally` block then called a step, clean up in plain code instead."
 )
-HELD_SLOT = (
-    "The job holds a slot or a claim meanwhile. If another branch needs that to make the recorded call, take it inside "
+HELD_PERMITS = (
+    "If parallel branches share a limiter, a pool or a claim, the waiting calls may hold all its permits. Take the "
+    "permit inside the step instead of around it."
+)
+ONE_PERMIT = (
+    "If the later call has only waited for the failed one's permit, as under a limiter of one, take the permit inside "
     "the step instead of around it."
 )
 

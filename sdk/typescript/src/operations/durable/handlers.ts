@@ -106,6 +106,8 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
   const { job, store } = routine.execution;
   const isFailure = !endsAttempt(error);
   const changed = isFailure && ((await routine.discardTails()) || store.history.doubtedIn(HANDLER).length > 0);
+  // A stall may have had another cause, so the next attempt withholds the errors again.
+  if (isFailure) store.discard(store.history.recordsWith('keeps'));
   const records = store.history.recordsIn(HANDLER);
   if (changed || store.hasAppended || !records.some(({ kind }) => kind === 'step')) return;
   const replayed = records.filter(({ number }) => number < (routine.replay.awaited?.number ?? Infinity));

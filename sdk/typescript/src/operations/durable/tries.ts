@@ -5,9 +5,10 @@ import { RetryLater } from '../consuming/delays.js';
 import { classify, type Verdict } from '../consuming/verdicts.js';
 import { failureText, shorten } from './history/content.js';
 import { findUnread } from './engine/early-errors.js';
-import { doubt, findCauses } from './engine/passing-errors.js';
+import { areLeftOver, doubt, findCauses, releaseLastKept } from './engine/passing-errors.js';
 import { beginPolls, undoPolls } from './state/polls.js';
 import { Interrupted, type Region, regions } from './state/regions.js';
+import { Restart } from './state/restarts.js';
 import { type Execution, OTHER_JOBS, type Routine, routines } from './state/routines.js';
 import { HANDLER } from './history/rules.js';
 import { LOGGED_CHARACTERS } from './history/store.js';
@@ -110,8 +111,11 @@ export function afterError(routine: Routine, error: unknown): boolean {
     routine.results.afterError(error, { isRefusal, isEarly });
     if (error instanceof RetryLater && !isEarly) beginPolls(store, routine.numbers);
     const failures = endsAttempt(error) ? [] : findCauses(routine, error);
+    const isLeftOver = areLeftOver(routine, failures) && !isFinal(routine.execution, error);
+    if (isLeftOver) releaseLastKept(routine);
     doubt(routine, [...failures, ...routine.results.followedFailures(error)]);
-    return false;
+    if (isLeftOver) end.stop(new Restart('another of its failed calls has yet to run again'));
+    return isLeftOver;
   } catch (full) {
     end.stop(full);
     return true;

@@ -5,9 +5,12 @@
  * sibling's error could discard the reply that the call depends on, or the work could run without being recorded.
  */
 
+import { setImmediate } from 'node:timers/promises';
+import { now, sleep } from '../../../runtime/clock.js';
 import { whenAborted } from '../../../runtime/signals.js';
 import { timings } from '../../../runtime/timings.js';
 import { RetryLater } from '../../consuming/delays.js';
+import { openStart } from './overtaking.js';
 import { discardDoubted } from './passing-errors.js';
 import { regions } from '../state/regions.js';
 import { LEFT_BEHIND, Restart } from '../state/restarts.js';
@@ -15,6 +18,8 @@ import { deferredSlots, type NotedCall, OTHER_JOBS, type Routine } from '../stat
 import { HANDLER, type HistoryRecord } from '../history/rules.js';
 import { stopChecking, waitForTurn } from './turns.js';
 import { describe } from '../warnings/divergence.js';
+
+const SPREAD_MS = 100; // that an error may take to end its routine
 
 /** Runs new work once it may start. A check enters only a step whose `start` has records. */
 export async function live<T>(
@@ -24,11 +29,13 @@ export async function live<T>(
   start?: HistoryRecord,
 ): Promise<T> {
   const { store, check, end, job } = routine.execution;
-  await waitForTurn(routine, undefined, call);
+  await waitForTurn(routine, undefined, call, undefined, openStart(routine, start));
   if (check && !(start && store.history.hasCalls(start.number))) throw stopChecking(routine, call);
   for (const request of deferredSlots.getStore() ?? []) await Promise.race([request(), whenAborted(end.closed)]);
   // Otherwise a crash could lose the reply that asked for the work.
   if (call.kind !== 'model') await waitForResponses(routine);
+  // It counts as running, or a wait in another branch would leave this one behind.
+  if (routine.errorAt !== undefined) await regions.getStore()!.track(letErrorSpread(routine));
   if (job.delivery.lease.isInGrace) await confirm(routine);
   refuseIfEnded(routine, call, start);
   if (routine.isClosed) {
@@ -38,7 +45,29 @@ export async function live<T>(
   checkAttempt(routine);
   discardDoubted(routine);
   if (call.kind !== 'model') routine.prepareStart();
-  return routine.during(regions.getStore()!.track(work()));
+  return routine.during(regions.getStore()!.track(routine.replay.awaited ? runAhead(routine, work) : work()));
+}
+
+/** The replay is not stuck while a step that has overtaken may yet free its permit. */
+function runAhead<T>(routine: Routine, work: () => Promise<T>): Promise<T> {
+  routine.runningAhead++;
+  return work().finally(() => {
+    routine.runningAhead--;
+    routine.execution.noteProgress();
+  });
+}
+
+/**
+ * Waits until an error has had time to end the routine.
+ *
+ * Otherwise the branch that gets the failed one's permit would start a step, which makes the error final.
+ */
+async function letErrorSpread(routine: Routine): Promise<void> {
+  for (let at = routine.errorAt; at !== undefined && !routine.isClosed; at = routine.errorAt) {
+    await sleep(Math.max(at + SPREAD_MS - now(), 0), routine.execution.end.closed).catch(() => {});
+    await setImmediate();
+    if (routine.errorAt === at) routine.errorAt = undefined;
+  }
 }
 
 /** Waits until a step, which still counts as running, may start another try. */

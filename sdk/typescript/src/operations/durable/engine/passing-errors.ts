@@ -8,15 +8,17 @@
 import { causesOf, followsFailedJob } from '../../consuming/verdicts.js';
 import type { Routine } from '../state/routines.js';
 import { HANDLER, type HistoryRecord } from '../history/rules.js';
-import { repairAdvice } from '../warnings/divergence.js';
+import { ONE_PERMIT, repairAdvice } from '../warnings/divergence.js';
 
-/** Returns the failed steps and model calls that may be the cause of an error in a routine with branches. */
+/** Returns the failed steps and model calls that may be the cause of an error. Without branches, only final ones. */
 export function findCauses(routine: Routine, error: unknown): HistoryRecord[] {
-  if (!routine.hasBranches) return [];
   const outcomes = causesOf(error).flatMap((cause) => routine.errors.get(cause) ?? []);
+  const { history } = routine.execution.store;
+  // Calls under a limiter of one never overlap, so they too need the remedy.
+  if (!routine.hasBranches) return outcomes.filter(({ number }) => number < history.lastStart(routine.number));
   if (outcomes.length > 0 || followsFailedJob(error)) return outcomes;
   // A provider's client makes its own error of a response.
-  const call = routine.execution.store.history.uncuredFailure(routine.number);
+  const call = history.uncuredFailure(routine.number);
   return call ? [call] : [];
 }
 
@@ -28,8 +30,26 @@ export function doubt(routine: Routine, failures: readonly HistoryRecord[]): voi
   if (doubts.length > 0 && routine.hasBranches) store.appendNote(routine.number, { doubts });
   else if (failures.length > 0 && routine.number === HANDLER) {
     const first = Math.min(...failures.map(({ ends, number }) => ends || number));
-    job.remedy = `This error is final, because a later call depends on it. ${repairAdvice(job.taskId!, first)}`;
+    const advice = repairAdvice(job.taskId!, first);
+    job.remedy = `This error is final, because a later call depends on it. ${advice} ${ONE_PERMIT}`;
   }
+}
+
+/**
+ * Returns whether a routine that has failed before has made progress, and has thrown only errors from back then.
+ *
+ * A handler that collects errors may throw one at a time. Each would otherwise use an attempt for the same outage.
+ */
+export function areLeftOver({ number, replay, execution }: Routine, failures: readonly HistoryRecord[]): boolean {
+  const { history } = execution.store;
+  const added = history.recordsIn(number).filter((record) => record.number > replay.newest);
+  const hasAdvanced = added.some(({ kind }) => kind !== 'note') && !added.some(({ failed }) => failed);
+  return hasAdvanced && failures.length > 0 && history.notesIn(number, 'doubts').length > 0;
+}
+
+/** Lets the next pass withhold the error that stuck.ts has kept last, now that another one is gone. */
+export function releaseLastKept({ number, execution: { store } }: Routine): void {
+  store.discard(store.history.notesIn(number, 'keeps').slice(-1));
 }
 
 /** Call this before a live call. If the replay has ended without those failures, nothing needs them. */

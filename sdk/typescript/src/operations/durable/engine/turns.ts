@@ -8,6 +8,7 @@ import { abortable } from '../../../runtime/signals.js';
 import type { Interrupted } from '../state/regions.js';
 import { type Execution, type NotedCall, type Routine, TICK_MS } from '../state/routines.js';
 import { type HistoryRecord, isStart } from '../history/rules.js';
+import { BRIEF_MS, mayRunAhead, overtake, patienceMs } from './overtaking.js';
 import { endStuckReplay } from './stuck.js';
 import { describe } from '../warnings/divergence.js';
 
@@ -16,12 +17,17 @@ export const TIMEOUT_MARGIN_MS = 1000;
 const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
 const POLL_MS = 10;
 
-/** Waits until the earlier records of the routine have been returned. Without a record, that is all of them. */
+/**
+ * Waits until the earlier records of the routine have been returned. Without a record, that is all of them.
+ *
+ * With a record of its `own`, the call overtakes them if the replay stands still.
+ */
 export async function waitForTurn(
   routine: Routine,
   record: HistoryRecord | undefined,
   call?: NotedCall,
   signal?: AbortSignal,
+  own?: HistoryRecord,
 ): Promise<void> {
   const { execution, replay } = routine;
   const { stallMs } = execution.settings;
@@ -30,15 +36,24 @@ export async function waitForTurn(
     // A step's next try makes the calls that its last one has left out.
     if (execution.end.closed.aborted || routine.hasThrown) throw routine.interrupt();
     since ??= execution.now();
-    const ms = Math.max(since, execution.progressAt) + stallMs - execution.now();
-    if (ms <= 0) throw routine.interrupt(endStuckReplay(routine, call));
+    const idleMs = execution.now() - Math.max(since, execution.progressAt);
+    let ms = stallMs - idleMs;
+    if (own) {
+      const leftMs = patienceMs(routine) - idleMs;
+      if (leftMs <= 0 && (record || mayRunAhead(routine))) return overtake(routine, own, call);
+      if (leftMs > 0) ms = Math.min(ms, leftMs, BRIEF_MS); // the next record may get less patience
+    }
+    if (idleMs >= stallMs) {
+      if (routine.runningAhead === 0) throw routine.interrupt(endStuckReplay(routine, call));
+      since = execution.now(); // a step that has overtaken may yet free its permit
+    }
     await abortable(routine.sleepUntilTurn(record, Math.max(ms, TICK_MS)), signal);
   }
 }
 
 /** Waits until a record may return to its caller. The caller then passes the turn on. */
 export async function takeTurn(routine: Routine, record: HistoryRecord, call: NotedCall): Promise<void> {
-  await waitForTurn(routine, record, call);
+  await waitForTurn(routine, record, call, undefined, record);
   await setImmediate(); // or this record could overtake the next call of the previous record's caller
 }
 
@@ -46,6 +61,7 @@ export async function takeTurn(routine: Routine, record: HistoryRecord, call: No
 export async function play(routine: Routine, record: HistoryRecord, call: NotedCall): Promise<void> {
   await routine.during(takeTurn(routine, record, call));
   routine.noteReturned(record);
+  if (record.failed) routine.noteError();
   if (!isStart(record)) stopAtLastResult(routine, call);
 }
 

@@ -315,6 +315,12 @@ export class Replay {
   readonly unclaimed = new Set<HistoryRecord>();
   /** The starts that it has given to calls which lack some of their traits. */
   readonly guesses = new Guesses();
+  /** The numbers of the records at which this pass or an earlier one has left the recorded order. */
+  readonly overtaken: Set<number>;
+  /** The number of the routine's last record before this pass, or 0. */
+  readonly newest: number;
+  /** A place. */
+  #unorderedUntil = -1;
   readonly #history: History;
   readonly #routine: number;
   readonly #tail: Set<HistoryRecord>;
@@ -332,6 +338,8 @@ export class Replay {
     this.#routine = routine;
     this.#tail = new Set(history.tail(routine));
     this.doubted = history.doubtedIn(routine);
+    this.overtaken = history.listedIn(routine, 'overtaken');
+    this.newest = history.recordsIn(routine).at(-1)?.number ?? 0;
     const records = history.validIn(routine).filter((record) => !this.doubted.includes(record));
     for (const record of records) {
       const { body } = record;
@@ -438,6 +446,17 @@ export class Replay {
     const { awaited } = this;
     if (awaited === undefined) return true;
     return record !== undefined && placeOf(record) <= placeOf(awaited);
+  }
+
+  /** Whether a call has overtaken a record that has yet to be returned. */
+  get isUnordered(): boolean {
+    const { awaited } = this;
+    return awaited !== undefined && placeOf(awaited) <= this.#unorderedUntil;
+  }
+
+  /** Suspends the order until both records, and all between them, have been returned. */
+  noteOvertaking(own: HistoryRecord, awaited: HistoryRecord): void {
+    this.#unorderedUntil = Math.max(this.#unorderedUntil, placeOf(own), placeOf(awaited));
   }
 
   /** Returns the field that places a new note before the awaited record, if there is one. */

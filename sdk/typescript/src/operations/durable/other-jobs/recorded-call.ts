@@ -54,6 +54,12 @@ class RecordedCall {
   }
 
   async run(): Promise<Task | undefined> {
+    const task = await this.#replayOrWait();
+    if (task && task.state !== 'SUCCEEDED') this.routine.noteError();
+    return task;
+  }
+
+  async #replayOrWait(): Promise<Task | undefined> {
     const results = this.#results;
     const timeout = results.findMiss(timeoutsOf(this.#name), this.#timedNumber);
     if (timeout) {

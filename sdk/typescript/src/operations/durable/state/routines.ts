@@ -259,6 +259,12 @@ export class Routine {
   ending: Ending | undefined;
   /** The errors that its steps have thrown in it, with their outcomes. */
   readonly errors = new Map<unknown, HistoryRecord>();
+  /** When one of its calls has failed, by `now()`, until that error has had time to end it. */
+  errorAt: number | undefined;
+  /** What it did instead of a record, as of when that was overtaken. */
+  readonly stallCauses = new Map<HistoryRecord, string>();
+  /** The number of its steps that have overtaken a record, and are running. */
+  runningAhead = 0;
   /** Whether two of its calls have overlapped. */
   hasBranches = false;
   #openCalls = 0;
@@ -393,12 +399,24 @@ export class Routine {
     this.#waiting.clear();
   }
 
+  /** Notes that a call has failed, so that other branches start nothing for a moment. */
+  noteError(): void {
+    this.errorAt = now();
+  }
+
   /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
       this.results.write();
       this.facts.write();
-      return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
+      if (fields.failed) this.noteError(); // an outcome in the same write may free a permit first
+      const record = await this.execution.store.append(
+        { ...fields, parent: this.number || undefined },
+        body,
+        companion,
+      );
+      if (fields.failed) this.noteError();
+      return record;
     } catch (error) {
       const hasMissedAnswer = isRunstateError(error) && 'missedAnswer' in error.details;
       throw this.interrupt(hasMissedAnswer ? new Restart('one of its waits was answered just as it ended') : error);

@@ -20,8 +20,12 @@ export const CHANGED_QUESTION =
   'The question has changed, and an answer applies only to the question that was asked. Load what it mentions in a ' +
   'step, so that a replay asks the same.';
 
-export const HELD_SLOT =
-  'The job holds a slot or a claim meanwhile. If another branch needs that to make the recorded call, take it inside ' +
+export const HELD_PERMITS =
+  'If parallel branches share a limiter, a pool or a claim, the waiting calls may hold all its permits. Take the ' +
+  'permit inside the step instead of around it.';
+
+export const ONE_PERMIT =
+  "If the later call has only waited for the failed one's permit, as under a limiter of one, take the permit inside " +
   'the step instead of around it.';
 
 /** A call that the handler has made. */
