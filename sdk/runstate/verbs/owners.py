@@ -474,7 +474,8 @@ def warn_if_late(execution: Execution) -> None:
     """Warn of a model call in a task that has outlived its attempt. The gate ends that task without an error."""
     end = execution.end
     has_paused = end.handler is not None and end.has_pause and isinstance(end.interrupt, RetryLater)
-    if (end.has_succeeded or has_paused) and isinstance(current_runner(), asyncio.Task):
+    is_unexpected = end.has_succeeded and not execution.has_left_calls  # the loser of a race is meant to stop here
+    if (is_unexpected or has_paused) and isinstance(current_runner(), asyncio.Task):
         report_once(
             f"a model call was refused, because its task belongs to job {execution.task_id}, whose handler has ended. "
             "If jobs share that task, pass it work with `runstate.acall_through`. Otherwise await the call in the "

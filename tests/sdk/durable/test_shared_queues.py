@@ -12,6 +12,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, acall_through, call_through, step
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime import reporting
 from tests.sdk.durable.scene import define, until, wait_for
 from tests.sdk.durable.test_thread_pools import run_tool
@@ -267,6 +268,22 @@ def test_a_model_call_of_a_task_that_has_outlived_its_job_is_reported_unless_tha
         wait_for(tasks[0].done)
     warning = f"a model call was refused, because its task belongs to job {scene.job.id}"
     assert (warning in caplog.text, scene.paid) == (ending != "failure", [0, 0])
+
+
+def test_the_loser_of_a_race_stops_at_its_next_model_call_without_a_warning(scene, caplog):
+    async def lose():
+        await runstate.step(until, key=lambda _: "return")(ROUTINE.get().execution.end.closed.is_set)
+        await scene.ask("loser")
+
+    async def program():
+        tasks.append(asyncio.create_task(lose()))
+        await scene.work("winner", 0)
+
+    tasks = []
+    scene.start(program)
+    with serving(scene.client):
+        wait_for(lambda: tasks and tasks[0].done())
+    assert (caplog.messages, scene.paid) == ([], [0, 0])
 
 
 # ---------------------------------------------------------------------- calls that have lost their job

@@ -65,6 +65,7 @@ async def _result_stands(call: DurableCall) -> bool:
                 call.routine.results.write()  # its result depends on them
         except RunstateError as full:
             execution.end.stop(full)
+    execution.has_left_calls = bool(call.routine.running)
     execution.end.note_handler_end("returned")
     await call.drain()
     job_waits.report_open(execution)

@@ -112,8 +112,8 @@ function warnIfStray(problem: string, attempt: Execution | undefined): void {
 }
 
 /** Warns of a model call after its job has succeeded. A shared queue may have given it the context of that job. */
-export function warnIfLate({ end, job }: Execution): void {
-  if (!end.hasSucceeded) return;
+export function warnIfLate({ end, job, hasLeftCalls }: Execution): void {
+  if (!end.hasSucceeded || hasLeftCalls) return; // the loser of a race is meant to stop here
   job.space.session.warnOnce(
     `a model call was refused, because it belongs to job ${job.taskId}, whose handler has ended. If it has waited in a ` +
       "queue that jobs share, one job's call can go to another's stream, history and bill. Pass work to that queue with " +

@@ -6,7 +6,17 @@ import { it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { consumeCallback } from '@langchain/core/callbacks/promises';
 import { AsyncCaller } from '@langchain/core/utils/async_caller';
-import { ask, callThrough, context, Meter, NonRetryableError, receive, receiveAny, use } from 'runstate-cluster-sdk';
+import {
+  ask,
+  callThrough,
+  context,
+  Meter,
+  NonRetryableError,
+  receive,
+  receiveAny,
+  step,
+  use,
+} from 'runstate-cluster-sdk';
 import { test } from '../durable/scene.js';
 import { forever } from '../queues/helpers.js';
 import { deferred, eventually, HANG_SECONDS } from '../support/server.js';
@@ -169,6 +179,18 @@ for (const hasSucceeded of [true, false]) {
     assert.deepEqual([s.warned(`it belongs to job ${s.job.id}`), s.paid], [Number(hasSucceeded), [0, 0]]);
   });
 }
+
+test('the loser of a race stops at its next model call without a warning', async (s) => {
+  const hasWon = deferred();
+  const wasRefused = deferred();
+  const lose = async () => {
+    await step(() => hasWon.promise, { name: 'search' })();
+    wasRefused.resolve(s.meter.fetch(CHAT, post('loser')));
+  };
+  await s.run(() => Promise.any([lose(), s.work('winner', 0)]).finally(hasWon.resolve));
+  await wasRefused.promise;
+  assert.deepEqual([s.server.warnings, s.paid], [[], [0, 0]]);
+});
 
 const WAITS = { ask: () => ask('Refund?'), receive: () => receive('ok'), receiveAny: () => receiveAny(['ok']) };
 

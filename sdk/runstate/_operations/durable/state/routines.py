@@ -159,6 +159,7 @@ class Execution:
         idle_restarts: The number of consecutive restarts before this attempt that added nothing to the history.
         unanswered: Whether the last model call was cancelled before its response.
         has_model_failed: Whether the model call that ended last has failed.
+        has_left_calls: Whether its handler has returned while calls were running, as after a race.
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
@@ -193,6 +194,7 @@ class Execution:
         self.idle_restarts = 0
         self.unanswered = False
         self.has_model_failed = False
+        self.has_left_calls = False
         self.has_guessed = False
         self.has_read_version = False
         self.has_dropped_thinking = False

@@ -40,6 +40,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (how === 'returned' && end.phase === Phase.OPEN && !execution.check) writeLastNotes(routine);
   if (routine.pauses.length > 0 && how !== 'failed') forgetRestart(routine);
   const unread = how === 'failed' && !isFinal(execution, error) && findUnread(routine);
+  execution.hasLeftCalls = region.runningCount > 0;
   end.noteHandlerEnd(how);
   await region.drain();
   cancelWarning();

@@ -30,6 +30,8 @@ export async function live<T>(
 ): Promise<T> {
   const { store, check, end, job } = routine.execution;
   await waitForTurn(routine, undefined, call, undefined, openStart(routine, start));
+  // A job that has succeeded has left such a step behind, and does so again.
+  if (check === 'result' && start) await sleep(routine.execution.settings.stallMs, end.closed).catch(() => {});
   if (check && !(start && store.history.hasCalls(start.number))) throw stopChecking(routine, call);
   for (const request of deferredSlots.getStore() ?? []) await Promise.race([request(), whenAborted(end.closed)]);
   // Otherwise a crash could lose the reply that asked for the work.

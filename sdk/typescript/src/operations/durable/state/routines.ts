@@ -150,6 +150,8 @@ export class Execution {
   hasDroppedThinking = false;
   /** Whether the model call that ended last has failed. */
   hasModelFailed = false;
+  /** Whether its handler has ended while calls were running, as after a race. */
+  hasLeftCalls = false;
   readonly dates: DateWatch;
   /** Follows the tool calls of its handler. */
   readonly tools: ToolWatch;
