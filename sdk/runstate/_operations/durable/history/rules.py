@@ -407,8 +407,8 @@ class Replay:
         """Pass a record's turn on. Return the unclaimed records whose turns have passed with it."""
         self._due.pop(record.number, None)
         passed = []
-        while (record := self.awaited) is not None and record in self.unclaimed:
-            passed.append(self._due.pop(record.number))
+        while (due := self.awaited) is not None and due in self.unclaimed:
+            passed.append(self._due.pop(due.number))
         return passed
 
     def to_discard_if_stuck(self) -> list[Record]:
