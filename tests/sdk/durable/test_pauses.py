@@ -4,6 +4,7 @@ import asyncio
 import math
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from unittest.mock import Mock
 
@@ -245,7 +246,7 @@ def test_a_lead_without_the_option_keeps_its_attempt_when_its_lease_cannot_be_re
 
 
 def test_a_poll_that_ends_just_as_the_pause_begins_returns_nothing():
-    wait = JobWait(routine=None, name="result", is_local=True, can_yield=False, expires_at=0)
+    wait = JobWait(routine=Mock(), name="result", is_local=True, can_yield=False, expires_at=0)
 
     async def poll():
         wait.released.set()
@@ -380,6 +381,50 @@ def test_cancelling_a_lead_stops_its_gather_and_a_retry_reopens_it(scene, agents
         agents.released.add("slow")
         assert scene.job.retry().result(HANG_SECONDS) == ["fast", "slow"]
     assert sorted(agents.started) == ["fast", "slow", "slow"]
+
+
+LOSERS = {
+    "gather": lambda queue: queue.agather(["slow"]),
+    "callback": lambda queue: queue.agather(["slow"], progress=lambda *_: None),
+    "step": lambda queue: step(queue.agather, name="tool")(["slow"]),
+}
+
+
+@pytest.mark.parametrize(
+    ("how", "then"),
+    [*((how, "cancel") for how in LOSERS), ("gather", "leave"), ("gather", "cancel and wait")],
+)
+def test_a_lead_that_returns_ends_its_gather_and_cancels_the_jobs(scene, agents, caplog, how, then):
+    async def lead():
+        losers.append(asyncio.ensure_future(LOSERS[how](agents.queue)))
+        await until(lambda: "slow" in agents.ids)
+        await scene.work("winner", 0)
+        if then != "leave":
+            losers[-1].cancel()
+        return await runstate.areceive("ok") if then == "cancel and wait" else True
+
+    losers = []
+    scene.start(lead, pause_after=0.2)
+    with serving(scene.client, check_replay=True):
+        if then == "cancel and wait":
+            wait_until_paused(scene.job)
+            scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) is True
+        wait_for(lambda: agents.queue.job(agents.ids["slow"]).status().state == "cancelled")
+    assert not caplog.messages
+
+
+def test_a_gather_that_a_lead_leaves_to_a_thread_pool_gets_its_results(scene, agents):
+    def lead(_):
+        futures.append(pool.submit(agents.queue.gather, ["slow"]))
+        wait_for(lambda: "slow" in agents.ids)
+        ROUTINE.get().execution.end.closed.add_callback(lambda: agents.released.add("slow"))
+
+    futures = []
+    job = scene.client.agent(scene.name, lead).send("ticket")
+    with ThreadPoolExecutor(1) as pool, serving(scene.client):
+        job.result(HANG_SECONDS)
+        assert futures[0].result(HANG_SECONDS) == ["slow"]
 
 
 def test_a_lead_that_is_cancelled_just_before_its_group_exists_sends_no_jobs(scene, agents, monkeypatch):

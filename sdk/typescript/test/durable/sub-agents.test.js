@@ -370,6 +370,28 @@ describe('a gather', { concurrency: true }, () => {
   }
 });
 
+describe('a lead that returns', { concurrency: true }, () => {
+  for (const [what, gather, waits] of [
+    ['a gather', (queue) => queue.gather(['slow'])],
+    ['a gather with a callback', (queue) => queue.gather(['slow'], { progress() {} })],
+    ['a gather in a step', (queue) => step(() => queue.gather(['slow']), { name: 'tool' })()],
+    ['a gather from before a pause', (queue) => queue.gather(['slow']), true],
+  ]) {
+    test(`ends ${what}, and cancels its jobs`, async (scene) => {
+      const { queue, ids } = subAgents(scene);
+      const lead = async () => {
+        await Promise.race([gather(queue), eventually(() => ids.slow).then(() => scene.work('winner', 0))]);
+        return waits ? receive('ok') : true;
+      };
+      await serve(scene, lead, { pauseAfter: 0.2 }, { checkReplay: true });
+      if (waits) await paused(scene).then(() => scene.job.send('ok', true));
+      assert.equal(await result(scene), true);
+      await reaches(queue.job(ids.slow), 'cancelled');
+      assert.deepEqual(scene.server.warnings, []);
+    });
+  }
+});
+
 test('a lead that is cancelled just before its group exists sends no jobs', async (scene, t) => {
   const { queue, started } = subAgents(scene, { cancellationPollMs: 1500 });
   const submitting = t.mock.method(GatherGroup.prototype, 'submit', async function (...args) {

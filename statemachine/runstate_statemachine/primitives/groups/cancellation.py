@@ -3,11 +3,11 @@
 The task may be paused, or its worker may be dead, so no handler can be relied on to do this. A cancelled member can
 own such groups too, so the cancellation reaches any depth.
 
-A group outlasts its owner's timeout and its owner's end. The cancellation therefore also continues below a member that
-has already ended, or that completes although it was told to stop.
+A group outlasts its owner's timeout and its owner's failure. The cancellation therefore also continues below a member
+that has already ended, or that completes although it was told to stop.
 
 A retry from a step starts the same walk, over the groups of the steps that it discards. So does a failure that a hook
-undoes, because the task's retry would send new members.
+undoes, because the task's retry would send new members, and a success that leaves the group of a step undecided.
 """
 
 from msgspec import UNSET, UnsetType
@@ -16,13 +16,14 @@ from msgspec.structs import replace
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.groups.members import IN_GROUP, MEMBERS
-from runstate_statemachine.primitives.groups.state import CANCELLED_WITH, CANCELLED_WITH_STEP, GROUPS
+from runstate_statemachine.primitives.groups.state import CANCELLED_WITH, CANCELLED_WITH_STEP, GROUPS, UNDECIDED_STEPS
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
     EXPIRED,
     FAILED,
+    SUCCEEDED,
     UNSETTLED,
     Message,
     job_key,
@@ -81,8 +82,16 @@ def begin_for_steps(context: Context, task: Message, first: int, last: int) -> N
 
 def _task_ended(context: Context, task: Message) -> None:
     is_unneeded = task.unneeded and context.feature_level >= 7
-    if task.state in (CANCELLED, EXPIRED) or is_unneeded or (task.state == FAILED and hooks.starts_over(context, task)):
+    is_undone = task.state == FAILED and hooks.starts_over(context, task)
+    if task.state in (CANCELLED, EXPIRED) or is_unneeded or is_undone or _leaves_group_behind(context, task):
         _begin(context, task)
+
+
+def _leaves_group_behind(view: View, task: Message) -> bool:
+    """A task that succeeds cannot cancel such a group itself, because an earlier attempt may have given up on it."""
+    if task.state != SUCCEEDED or view.feature_level < 9:
+        return False
+    return view.rows(GROUPS).count(UNDECIDED_STEPS, job_key(task)) > 0
 
 
 def _begin(context: Context, task: Message, reached_through: str | UnsetType = UNSET) -> None:

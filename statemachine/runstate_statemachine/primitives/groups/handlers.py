@@ -240,7 +240,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
 
     `ownerStep` is the number of the only step of that task's history that needs the group. Once a retry has discarded
     that step, the members that the group has cancelled take no more messages. With `cancelWithStep`, that retry also
-    cancels the members, as `cancelWithOwner` does, and closes the group to new and reopened ones.
+    cancels the members, as `cancelWithOwner` does, and closes the group to new and reopened ones. With both options,
+    the task's success cancels the members too, unless the group is finalized.
     """
     _validate_threshold(request)
     owner = _owner(request)

@@ -11,6 +11,8 @@ from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.family import LEASE_MS, Family
 from tests.tiers import seeds
 
+OF_A_STEP = {"cancel_with_owner": True, "owner_step": 1, "cancel_with_step": True}
+
 
 @pytest.fixture
 def family():
@@ -95,6 +97,29 @@ def test_a_member_that_was_retried_directly_keeps_its_jobs_only_while_it_is_unfi
     getattr(family, then)(family.retry(member))
     cancel_paused(family, lead)
     assert family.state(leaf) == state
+
+
+@pytest.mark.parametrize(
+    ("end", "level", "state"), [("complete", 9, "CANCELLED"), ("complete", 8, "PAUSED"), ("fail", 9, "PAUSED")]
+)
+def test_a_success_cancels_the_undecided_group_of_a_step_from_level_9(end, level, state):
+    family = Family(Driver(reload_every=5, feature_level=level))
+    lead = family.start("lead")
+    _, [member] = family.gather(lead, ["member"], **OF_A_STEP)
+    _, [leaf] = family.gather(member, ["leaf"], **OF_A_STEP)
+    _, [shared] = family.gather(lead, ["shared"], name="sources")
+    for task in (member, leaf, shared):
+        family.pause(task)
+    getattr(family, end)(lead)
+    assert [family.state(task) for task in (member, leaf, shared)] == [state, state, "PAUSED"]
+
+
+def test_a_success_after_the_end_of_its_groups_starts_no_walk(family):
+    lead = family.start("lead")
+    _, [member] = family.gather(lead, ["member"], **OF_A_STEP)
+    family.complete(member)
+    family.complete(lead)
+    assert family.rows(CANCELLATIONS) == 0
 
 
 def test_a_shared_group_of_an_ended_member_continues(family):

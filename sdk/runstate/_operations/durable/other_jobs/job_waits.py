@@ -14,6 +14,7 @@ from runstate._operations.durable.history.rules import HANDLER
 from runstate._operations.durable.state.attempt_end import TARGETS_MAX
 from runstate._operations.durable.state.routines import Execution, JobWait
 from runstate._operations.job_context import job_in
+from runstate._operations.pool_work import POOL_JOB
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
@@ -98,7 +99,8 @@ async def block(
     wait.targets = targets
     wait.blocked = watched
     try:
-        found = await polling
+        with _released_at_success(wait):
+            found = await polling
     except asyncio.CancelledError:
         if wait.released.is_set():
             raise _ReleasedError from None
@@ -109,6 +111,23 @@ async def block(
     if wait.released.is_set():  # just as the poll ended, so the caller must not go on as if there were no pause
         raise _ReleasedError
     return found
+
+
+@contextmanager
+def _released_at_success(wait: JobWait) -> Iterator[None]:
+    """Release a step that would hold up a handler which has returned. Work in a thread pool may outlive its job."""
+    execution = wait.routine.execution
+    may_continue = wait.routine.number == HANDLER or POOL_JOB.get() is execution.job
+
+    def release() -> None:
+        if execution.end.has_succeeded and not may_continue:
+            wait.released.set()
+
+    remove = execution.end.closed.add_callback(release)
+    try:
+        yield
+    finally:
+        remove()
 
 
 def report_open(execution: Execution) -> None:

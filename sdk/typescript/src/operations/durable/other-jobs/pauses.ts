@@ -48,7 +48,9 @@ export class Pauser {
   }
 
   async #check(): Promise<void> {
-    const { settings } = this.handler.execution;
+    const { settings, end } = this.handler.execution;
+    // No code can read the results of a step that the handler has left behind.
+    if (end.hasSucceeded) this.#blocked.forEach(({ released }) => released.abort());
     if (this.#blocked.length === 0) return;
     if (settings.pauseMs === undefined) {
       if (this.#blocked.some(({ since }) => now() >= since + timings.pauseHintMs)) {
