@@ -2,7 +2,7 @@
 
 import { NonRetryableError, NotFoundError, step, TaskFailedError, TimeoutError } from 'runstate-cluster-sdk';
 import { followers } from './children.mjs';
-import { act, effect, PHASE, queue, scenario, stop } from './scenario.mjs';
+import { act, effect, PHASE, queue, scenario, stop, waitState } from './scenario.mjs';
 import { recordedOrder, resultOrTimeout } from './subagents.mjs';
 
 const rejected = new Set(); // names
