@@ -83,6 +83,35 @@ def test_the_error_names_the_record_from_which_a_retry_reopens_a_final_failure(s
     assert scene.finish() == "buggy"
 
 
+def test_a_failure_that_format_5_has_reopened_stays_reopened_after_a_clean_up(scene, agents):
+    @step
+    async def clean_up():
+        agents.released.add("slow")
+        await until(calls[1].done)  # so this result is recorded after the start, but a retry needs it before
+
+    async def lead():
+        jobs = [await agents.queue.asend(name) for name in ("buggy", "slow")]
+        calls[:] = [asyncio.ensure_future(job.aresult()) for job in jobs]
+        try:
+            drafts = await asyncio.gather(*calls)
+        except TaskFailedError:
+            await clean_up()
+            store = ROUTINE.get().execution.store
+            with store.lock:
+                number = store.history.notes_in(0, "awaits")[0].number
+                store.append("note", 0, {"voids": [number], "reopens": True, "turn": number})
+            raise NonRetryableError("no draft") from None
+        await clean_up()
+        return drafts
+
+    calls = []
+    agents.failing.add("buggy")
+    assert "no draft" in scene.run(lead, **STUCK)
+    agents.failing.clear()
+    scene.job.retry()
+    assert scene.finish() == ["buggy", "slow"]
+
+
 def test_a_retry_reads_a_result_again_that_has_only_followed_a_raised_failure(scene, agents, caplog):
     async def lead():
         jobs = [await agents.queue.asend(name) for name in ("buggy", "good")]
