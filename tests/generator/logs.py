@@ -88,6 +88,8 @@ def _is_harmless(warning, trace, agent):
     if "cannot pause, because its code holds" in warning:  # another branch has the slot, and does unrecorded work
         slots = [node for branch in branches for node in walk_own(branch) if node["kind"] == "limited"]
         return any(not kinds_in(slot).isdisjoint({"delay", "sleep"}) for slot in slots)
+    if "gets its results in another order than the first time" in warning:
+        return any(node.get("is_unordered") for node in branches)
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle
     if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either

@@ -38,6 +38,17 @@ RULES = [
     ("Decide inside a step when to give up", "own_timeout(effect())", "own_timeout(effect(), in_step=True)"),
     ("Read changing facts", "catch(raise_())", "catch(step(raise_()))"),
     ("Nothing wins a race", "catch(parallel(ask(), model()))", "catch(parallel(ask(), model(), is_group=True))"),
+    ("Do not hold a permit", "parallel(ask(), model(), permits=1)", "parallel(step(ask()), model(), permits=1)"),
+    (
+        "With one permit",
+        "parallel(flaky_effect(), model(), permits=1, settles=True)",
+        "parallel(flaky_effect(), model(), permits=1)",
+    ),
+    (
+        "Raise in a step",
+        "parallel(sequence(raise_(), effect()), model(), permits=2)",
+        "parallel(step(raise_(), effect()), model(), permits=2)",
+    ),
     ("Clean up in plain code", "clean_up(flaky_effect())", "catch(clean_up(flaky_effect()))"),
     ("Clean up in plain code after an error", "clean_up(call(agent(ask())))", "saga(call(agent(ask())))"),
 ]

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import runstate
 from tests.generator.interpreter.nodes import NodeRun, OutageError
+from tests.generator.language.programs import mix
 
 DELAY_SECONDS = 0.3  # less than any `pause_after`
 OWN_TIMEOUT_SECONDS = 1
@@ -85,7 +86,8 @@ class Block(NodeRun):
         is_warm = self.marker("warm")
         if not (self.node["is_first_only"] and is_warm.exists()):
             is_warm.touch()
-            await self.mode.sleep(DELAY_SECONDS)
+            thirds = int(mix(self.tag, str(self.job.start)), 16) % 4 if self.node["varies"] else 3
+            await self.mode.sleep(DELAY_SECONDS * thirds / 3)
 
     async def draft(self):
         edition = 2 if Path(f"{self.job.request}.edited").exists() else 1

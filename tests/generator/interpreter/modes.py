@@ -5,9 +5,11 @@ functions.
 """
 
 import asyncio
+import operator
 import time
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, as_completed, wait
 from contextvars import Context, copy_context
+from functools import partial
 from threading import Thread
 
 import httpx2
@@ -61,6 +63,10 @@ class Tasks:
             if isinstance(outcome, BaseException):
                 raise outcome
         return outcomes
+
+    async def limited(self, join, works, permits):
+        semaphore = asyncio.Semaphore(permits)
+        return await join([self.within(semaphore, work) for work in works])
 
     async def sleep(self, seconds):
         await asyncio.sleep(seconds)
@@ -148,6 +154,14 @@ class Threads:
 
     settle = group
 
+    async def limited(self, join, works, permits):
+        """Use a pool with so many threads. After an error, `map` cancels the work that is still queued."""
+        calls = [self._in_context(lambda work=work: run_blocking(work())) for work in works]
+        with ThreadPoolExecutor(permits) as pool:
+            if join == self.parallel:
+                return list(pool.map(operator.call, calls))
+            return [future.result() for future in list(map(pool.submit, calls))]
+
     async def sleep(self, seconds):
         time.sleep(seconds)
 
@@ -160,12 +174,13 @@ class Threads:
 
     def spawn(self, branch):
         pool = ThreadPoolExecutor(1)
-        if JOB.get().agent["queue"] == "pooled":  # its option `thread_pools` passes the context on
-            future = pool.submit(run_blocking, branch)
-        else:
-            future = pool.submit(copy_context().run, run_blocking, branch)
+        future = pool.submit(self._in_context(partial(run_blocking, branch)))
         pool.shutdown(wait=False)
         return future
+
+    def _in_context(self, function):
+        is_pooled = JOB.get().agent["queue"] == "pooled"  # its option `thread_pools` passes the context on
+        return function if is_pooled else partial(copy_context().run, function)
 
     async def first(self, branches):
         return next(as_completed(branches)).result()

@@ -18,6 +18,7 @@ import runstate.llm
 from chaos.testbed.llm_provider.asides import SHOWN_TOOL, results
 from runstate._operations.durable.history.store import Store
 from tests.generator.interpreter.blocks import Block
+from tests.generator.interpreter.branches import Branches
 from tests.generator.interpreter.leads import Lead
 from tests.generator.interpreter.modes import Tasks, Threads
 from tests.generator.interpreter.nodes import JOB, Job, ListedError, OutageError, passing_error
@@ -180,8 +181,7 @@ class Interpreter:
                 is_new = self.settings["version"] == 2 and runstate.job_version() == 2
                 return await self.run(children[1 if is_new else 0], value)
             case "parallel":
-                join = mode.settle if node.get("settles") else mode.group if node.get("is_group") else mode.parallel
-                return mix(*await join([self.run(child, value) for child in children]))
+                return await Branches(self, node, value).run()
             case "effect" | "failing-effect" | "flaky-effect":
                 try:
                     return await self.step(node, self.act, call)

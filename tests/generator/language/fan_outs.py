@@ -1,4 +1,4 @@
-"""Draw programs around one fan-out, in which branches fail beside others that work or wait.
+"""Draw programs around one fan-out, in which branches fail beside others that work or wait, often under a limiter.
 
 Such a fault needs one way to join the branches, one kind of neighbour and one treatment of the error at once, which
 `compositions` rarely draws. Here each of those is a choice of its own.
@@ -20,12 +20,15 @@ AROUND = {
     "catch(step({}))": 1,
 }
 JOINS = {"": 2, ", is_group=True": 3, ", settles=True": 3}
+LIMITERS = {"": 7, ", permits=1": 2, ", permits=2": 4, ", permits=2, is_unordered=True": 1}
 OTHERS = {
     "effect()": 2,
     "model()": 1,
     "paid()": 1,
     "tool_stream()": 1,
     "sequence(effect(takes=0.7), effect())": 4,
+    "sequence(delay(varies=True), effect())": 1,
+    "sequence(effect(), delay(varies=True), model())": 1,
     "step(sequence(model(), effect()))": 1,
     "ask()": 3,
     "step(ask())": 2,
@@ -56,12 +59,13 @@ def draw_fan_out(seed, mode):
     """Return a correct program. Only its branches are drawn again, so that the rules do not skew the other choices."""
     rng = random.Random(f"{seed}-fan-out")
     around = pick(rng, AROUND)
-    options = pick(rng, JOINS)
+    join = pick(rng, JOINS)
+    limiter = pick(rng, LIMITERS)
     while True:
-        branches = [pick(rng, OTHERS) for _ in range(pick(rng, OTHER_COUNTS))]
+        branches = [pick(rng, OTHERS) for _ in range(pick(rng, OTHER_COUNTS) + bool(limiter))]
         branches += [_draw_failing(rng) for _ in range(pick(rng, FAILING_COUNTS))]
         rng.shuffle(branches)
-        program = read(frame(around.format(f"parallel({', '.join(branches)}{options})"), pick(rng, ENDINGS)))
+        program = read(frame(around.format(f"parallel({', '.join(branches)}{join}{limiter})"), pick(rng, ENDINGS)))
         if not broken_rules(program, mode):
             program["queue"] = pick(rng, QUEUES)
             return vary_durations(rng, program)

@@ -65,6 +65,7 @@ def _broken_by(node, above, mode):
                 yield "Do not hold a slot across a wait, which may need it."
         case "parallel":
             yield from _broken_by_branches(node, inside, mode)
+            yield from _broken_by_limiter(node, above, inside, mode) if node.get("permits") else ()
 
 
 def _broken_by_branches(node, inside, mode):
@@ -72,10 +73,28 @@ def _broken_by_branches(node, inside, mode):
     if any(each["kind"] in ("delay", "sleep", "limited") for each in bare) and inside & MESSAGE_WAITS:
         yield "Put work that runs beside a wait in a step."
     if sum(each["kind"] == "limited" and each["by"] not in ("queue", "quota") for each in bare) > 1:
-        yield "Take a slot that parallel branches share inside their steps."
+        yield "Take a slot that parallel branches share inside their steps."  # the cluster grants it in any order
     can_cancel = mode == "async" and node["is_group"] and inside & (ERRORS | JOB_WAITS)
     if can_cancel and any(each["kind"] == "clean-up" and each["when"] == "finally" for each in bare):
         yield "Clean up in plain code after a cancellation that a later attempt should not get."
+
+
+def _broken_by_limiter(node, above, inside, mode):
+    """These keep a program from the two cases in which a limiter fails, whenever an attempt ends."""
+    if any(each["kind"] in MESSAGE_WAITS for each in outside_steps(node)):
+        yield "Do not hold a permit across a wait for a message."
+    has_errors = inside & (ERRORS | JOB_WAITS)
+    if node["permits"] == 1 and has_errors and any(_runs_all(each, mode) for each in [*above, node]):
+        yield "With one permit, raise an error before the next branch begins."
+    if any(
+        each["kind"] in RAISING for branch in node["children"] if not is_step(branch) for each in outside_steps(branch)
+    ):
+        yield "Raise in a step under a limiter, or the calls after the error may take all permits in a replay."
+
+
+def _runs_all(node, mode):
+    """Return whether a node lets all its branches run before it raises."""
+    return node["kind"] == "parallel" and (node["settles"] or (node["is_group"] and mode != "async"))
 
 
 def _broken_by_timeout(node, inside, mode):
@@ -90,8 +109,12 @@ def _broken_by_catch(node):
     for each in outside_steps(node):
         if each["kind"] in RAISING:
             yield "Read changing facts in a step, such as whether a service is down."
-        if each["kind"] == "parallel" and not (each["is_group"] or each["settles"]) and kinds_in(each) & WAITS:
+        if each["kind"] != "parallel" or each["is_group"] or each["settles"]:
+            continue
+        if kinds_in(each) & WAITS:
             yield "Nothing wins a race against a wait, so do not go on without the branch that has one."
+        if kinds_in(each) & ERRORS and any(inner["kind"] in ("delay", "sleep") for inner in outside_steps(each)):
+            yield "Put work that runs beside a wait in a step."  # a branch that is left can meet any later wait
 
 
 def _broken_by_clean_up(node, around, inside):

@@ -57,6 +57,7 @@ TEMPLATES = {
     "sleep": 'await runstate.asleep("{id}", 0.3)',
     "take": 'await runstate.atake("calls")  # {id}',
     "timer": 'await runstate.areceive("{id}", timeout=2)  # nobody sends it',
+    "delay varies=True": "await asyncio.sleep(random.uniform(0, 0.3))  # {id}",
     "delay is_first_only=True": 'if is_first_time("{id}"):\n\tawait asyncio.sleep(0.3)',
     "delay": "await asyncio.sleep(0.3)  # {id}",
     "raise": "{raise_in_outage}",
@@ -66,6 +67,8 @@ TEMPLATES = {
     "sequence": "{body}",
     "loop": "for _ in range(2):  # {id}\n\t{body}",
     "step": "@runstate.step{step_options}\nasync def {id}():\n\t{body}\nawait {id}()",
+    "parallel is_unordered=True": "# A replay admits these branches in reverse, once the step after them has run.\n"
+    '{parallel}\nawait joined_step("{id}")',
     "parallel": "{parallel}",
     "catch": "with suppress({caught}):\n\t{body}\n{commit}",
     "saga": 'try:\n\t{body}\nexcept ({caught}):\n\t{commit}\n\tif is_first_time("{id}"):\n\t\traise\nelse:\n\t{commit}',
@@ -244,7 +247,21 @@ class _Node:
             else:
                 definitions += f"async def {child.id}_branch():\n" + indent(text, "\t") + "\n"
                 calls.append(f"{child.id}_branch()")
-        return definitions + self.join(calls, is_group=self.options["is_group"], settles=self.options["settles"])
+        return definitions + (self.limit if self.options["permits"] else self.join_branches)(calls)
+
+    def join_branches(self, calls):
+        return self.join(calls, is_group=self.options["is_group"], settles=self.options["settles"])
+
+    def limit(self, calls):
+        permits = self.options["permits"]
+        if not self.has_threads:
+            held = [f"holding({self.id}_permits, {call})" for call in calls]
+            return f"{self.id}_permits = asyncio.Semaphore({permits})\n{self.join_branches(held)}"
+        works = f"[{', '.join(f'lambda: {call}' for call in calls)}]"
+        join = f"list({self.id}_pool.map(operator.call, {works}))"
+        if self.options["is_group"] or self.options["settles"]:
+            join = f"raise_first_error([{self.id}_pool.submit(work) for work in {works}])"
+        return f"with ThreadPoolExecutor({permits}) as {self.id}_pool:\n\t{join}"
 
     def decide(self):
         text = self.fill(self.choose(DECISIONS))

@@ -3,7 +3,7 @@
 import { existsSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 import runstate, { NonRetryableError, TaskFailedError } from 'runstate-cluster-sdk';
-import { NodeRun, OutageError, touch } from './generated-nodes.js';
+import { mix, NodeRun, OutageError, touch } from './generated-nodes.js';
 
 const DELAY_MS = 300; // less than any `pauseAfter`
 const OWN_TIMEOUT_MS = 1000;
@@ -96,7 +96,8 @@ export class Block extends NodeRun {
 
   async delay() {
     const isFirst = touch(this.marker('warm'));
-    if (isFirst || !this.node.is_first_only) await sleep(DELAY_MS);
+    const thirds = this.node.varies ? Number.parseInt(mix(this.tag, this.job.start), 16) % 4 : 3;
+    if (isFirst || !this.node.is_first_only) await sleep((DELAY_MS * thirds) / 3);
   }
 
   limited() {

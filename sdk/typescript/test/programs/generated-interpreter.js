@@ -3,6 +3,7 @@
 import { AsyncResource } from 'node:async_hooks';
 import runstate, { BudgetExceededError, Meter } from 'runstate-cluster-sdk';
 import { Block } from './generated-blocks.js';
+import { Branches, group } from './generated-branches.js';
 import { Lead } from './generated-leads.js';
 import { Job, jobs, ListedError, mix, OutageError, passingError } from './generated-nodes.js';
 
@@ -31,14 +32,6 @@ class NarrowQueue {
   add(task) {
     this.#last = this.#last.then(() => outsideJobs(task));
   }
-}
-
-/** Like `Promise.all`, but an error waits for the other branches. */
-async function group(branches) {
-  const outcomes = await Promise.allSettled(branches);
-  const failure = outcomes.find(({ status }) => status === 'rejected');
-  if (failure) throw failure.reason;
-  return outcomes.map(({ value }) => value);
 }
 
 function textOf(content) {
@@ -154,10 +147,8 @@ export class Interpreter {
         return this.step(node, () => this.runEach(children, value));
       case 'version':
         return this.run(children[this.settings.version === 2 && runstate.jobVersion() === 2 ? 1 : 0], value);
-      case 'parallel': {
-        const branches = children.map((child) => this.run(child, value));
-        return mix(...(await (node.is_group || node.settles ? group(branches) : Promise.all(branches))));
-      }
+      case 'parallel':
+        return new Branches(this, node, value).run();
       case 'effect':
       case 'failing-effect':
       case 'flaky-effect':
