@@ -8,8 +8,9 @@
 A *program* is a tree of nodes such as steps, model calls, waits and parallel branches (`language.programs`). A *tree*
 also has sub-agents, with races, timeouts, gathers, consultations and outages (`language.trees`). A *composition* is a
 small program in which any construct can meet any other, including task groups, caught errors, clean-up and its own
-timeouts (`language.compositions`). A *fan-out* has one set of parallel branches, of which some fail
-(`language.fan_outs`). `test_coverage.py` lists what a handler can use and no program does.
+timeouts (`language.compositions`). A *fan-out* has one set of parallel branches, of which some fail,
+with limiters, pools, unrecorded awaits and sagas (`language.fan_outs`). Only the simulator runs those.
+`test_coverage.py` lists what a handler can use and no program does.
 
 The program is the input of a job, whose handler interprets it with tasks or threads (`interpreter`), or in TypeScript
 (`generated-*.js` in `sdk/typescript/test/programs`). Each node maps a string to a string, so a lost or swapped result

@@ -16,13 +16,13 @@ from tests.simulator.runner import SDK
 class Mutant:
     """Replaces the text `fixed` with `broken` in a file of the package.
 
-    `program` shows it, with these `options` of the command `run`.
+    `program` shows it, with these `options` of the command `run`. Without one, no scenario is known to show it.
     """
 
     file: str
     fixed: str
     broken: str
-    program: str
+    program: str = ""
     options: str = ""
 
 
@@ -105,6 +105,39 @@ MUTANTS = {
         "        await gate.admit_next_try(call)\n",
         "        await gate.admit_next_try(call)\n        key += 'x'\n",
         "agent(step(raise_(), attempts=8))",
+    ),
+    # A worker whose lease may have expired starts calls without asking the cluster.
+    "unconfirmed-lease": Mutant(
+        "_operations/durable/engine/gate.py",
+        "if call.execution.job.delivery.lease.is_in_grace:",
+        "if False:",
+    ),
+    # A routine succeeds although it has swallowed the error of its last model call.
+    "hidden-model-error": Mutant(
+        "_operations/durable/tries.py",
+        "            _raise_if_model_has_failed(routine)\n",
+        "",
+        "agent(flaky_model())",
+    ),
+    # A wait takes a message that was sent after its deadline. No operator sends one for a `timer`.
+    "message-after-deadline": Mutant(
+        "_operations/durable/waits.py",
+        "math.inf if closes else until + CLOCK_ERROR_SECONDS",
+        "math.inf",
+    ),
+    # A failure discards responses and errors on which a step has acted.
+    "tail-without-end": Mutant(
+        "_operations/durable/history/rules.py",
+        "            if record.kind in STARTS:\n                tail = []\n",
+        "            if record.kind in STARTS:\n                pass\n",
+        "agent(model(), effect(), raise_())",
+    ),
+    # A failure discards a timeout of the program that a call has followed.
+    "followed-give-up": Mutant(
+        "_operations/durable/history/rules.py",
+        ' and later_keys <= {record.body["abandoned"]}:',
+        ":",
+        "agent(own_timeout(effect(takes=2)), raise_())",
     ),
     # The text of a guardrail's sub-agent reached the page.
     "hidden-sub-agent": Mutant(

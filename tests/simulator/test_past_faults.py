@@ -12,6 +12,7 @@ from tests.simulator.conftest import require
 from tests.simulator.mutants import MUTANTS, mutated_sdk
 from tests.simulator.past_faults import PAST_FAULTS
 from tests.simulator.pool import Simulator
+from tests.simulator.runner import SDK
 from tests.simulator.scenarios import parse_scenario
 from tests.source_files import ROOT
 
@@ -36,7 +37,12 @@ def test_the_page_on_chaos_testing_lists_every_past_fault():
     assert listed == list(PAST_FAULTS)
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+def test_each_mutant_fits_the_sdk():
+    texts = {name: (SDK / "runstate" / mutant.file).read_text() for name, mutant in MUTANTS.items()}
+    assert [name for name, text in texts.items() if text.count(MUTANTS[name].fixed) != 1] == []
+
+
+@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.program])
 def test_a_mutant_is_reported(simulator, name):
     scenario = scenario_of(MUTANTS[name].program, MUTANTS[name].options)
     with mutated_sdk(name) as sdk, Simulator(sdk=sdk) as mutated:
