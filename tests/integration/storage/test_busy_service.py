@@ -16,7 +16,7 @@ AT_ONCE, JOBS, CUSTOMERS, COST = 40, 15, 4, Decimal("0.0004")
 WITHIN_S = 120
 TITLE = "x" * 200  # keys stay in memory, so keys of this length fill the nodes with less work than short ones
 # Events and log entries take a bounded amount of memory, which would leave such small nodes none for requests.
-OPTIONS = {"memory_limit_mib": 136, "log_kept_entries": 100, "election_timeout_ms": [2000, 4000]}
+OPTIONS = {"memory_limit_mib": 144, "log_kept_entries": 100, "election_timeout_ms": [2000, 4000]}
 SETTINGS = {"eventCount": 1000, "purgeGraceSeconds": 2}
 
 pytestmark = [
