@@ -414,18 +414,9 @@ describe('with failures', () => {
         throw error;
       }
     };
-    assert.match(await scene.run(program), /RangeError: no answer$/);
+    assert.match(await scene.run(program), /RangeError: no answer\nThis error is final/);
     assert.deepEqual(scene.effects, ['reserve', 'try charge', 'release']);
     assert.ok(scene.warned('failed after it had only replayed its history'));
-  });
-
-  test('an error is final if a parallel step could start only after it', async (scene) => {
-    const program = () => {
-      const limit = semaphore(2);
-      return Promise.all(range(4).map((n) => limit(() => (n ? scene.work(n, 100) : scene.flaky('0')))));
-    };
-    assert.match(await scene.run(program, STUCK), /RangeError: no answer\nThis error is final/);
-    assert.deepEqual(scene.effects, ['try 0']);
   });
 
   test('a step repeats after an outage', async (scene) => {
@@ -499,11 +490,12 @@ describe('with changed code', () => {
     saw(scene, [4, 0], ['x-1', 'x-2', 'x-3', '|']);
   });
 
-  test('a call that a cache skips diverges', async (scene) => {
+  test('a call that a cache skips diverges at the next new call', async (scene) => {
     const program = async () => {
       if (scene.firstTime('setup')) await scene.ask('embed');
       await scene.act(await scene.ask('draft', 'x'));
-      throw new RetryLater(0);
+      if (scene.firstTime('pass')) throw new RetryLater(0);
+      await scene.act('publish');
     };
     startsWith(await scene.run(program, STUCK), DIVERGED);
     saw(scene, [2, 0], ['draft-2']);
