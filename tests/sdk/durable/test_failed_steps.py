@@ -57,6 +57,7 @@ def test_nested_steps_are_failed_until_a_retry_runs_them_again_with_their_keys(c
         keys.append(runstate.context().key)
         if len(keys) == 1:
             raise ConnectionError("the bank is down")
+        wait_for(lambda: job.steps()[-1].state != "failed")  # the step does not wait for the write that discards that
         return [each.state for each in job.steps()]
 
     job = start(client, name, lambda _: step(lambda: charge(), name="pay")(), attempts=1)
