@@ -77,11 +77,12 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         Job.cost Queue.failed Queue.questions Queue.waiting
     """,
     "These are data that the SDK returns, or conversions of it.": """
-        Config JobStatus Piece ReplayProblem ReplayReport RunContext.run RunEvent RunInfo RunState RunStatus
-        SseBody StepContent StreamContent ToolCall Waiting WaitsFor WorkerStatus decimal_to_minor minor_to_decimal
+        Config JobStatus Piece ReplayProblem ReplayReport RunEvent RunState RunStatus RunInfo.id RunInfo.name
+        RunInfo.tags SseBody StepContent StreamContent ToolCall Waiting WaitsFor WorkerStatus
+        decimal_to_minor minor_to_decimal Failure.step
         Question.answered_by Question.job Question.job_id Question.label Question.since Question.state Question.step
         Question.until WaitingJob.event WaitingJob.job WaitingJob.label WaitingJob.since WaitingJob.topics
-        WaitingJob.until Failure.budget Failure.input Failure.job_id Failure.reason Failure.state Failure.tags
+        WaitingJob.until Failure.budget Failure.input Failure.job_id Failure.reason Failure.state
         JobStep.at JobStep.content JobStep.cost JobStep.input_tokens JobStep.kind JobStep.number JobStep.output_tokens
         JobStep.answered_by JobStep.parent JobStep.seconds JobStep.state JobStep.waited_seconds
     """,
@@ -108,7 +109,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
     """,
     "These only change the order of jobs, or the delays between attempts.": "Backoff Queue.send|Queue.gather(priority)",
     "These change which calls share a result, or how often it is tried. The generator has equal and unequal calls.": (
-        "agent|queue(key) once(attempts,ignore,key)"
+        "agent|queue(key) once(attempts,ignore)"
     ),
     "These only add data to an event or an error.": "emit(data) Job.cancel(reason) NonRetryableError(**named)",
     "This only silences a warning about a model's tool calls, and the generator's requests offer no tools.": (

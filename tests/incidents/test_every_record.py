@@ -24,10 +24,12 @@ pytestmark = pytest.mark.slow
 
 MODEL_CALLS, CHILD_JOBS = 4, ["lookup", "x", "y"]
 STEPS = ["a", "b", "publish", "research"]
-# The wait, the sending of the child job and the gather have two records too. A note has the child's result.
-RECORDS = MODEL_CALLS + 2 * (len(STEPS) + 3) + 1
+# The wait, the sending of the child job and the gather have two records too. A note has the child's result, and
+# another the job's last event.
+RECORDS = MODEL_CALLS + 2 * (len(STEPS) + 3) + 2
 # The lead's three model calls, and two records each for its gather, its step, its question and the notification.
-ASKING_RECORDS = 3 + 2 * 4
+# A note has its last event.
+ASKING_RECORDS = 3 + 2 * 4 + 1
 
 
 class Interrupter:
