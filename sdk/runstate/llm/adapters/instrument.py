@@ -13,6 +13,7 @@ from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakSet
 
+from runstate import _native
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate._runtime.checking import is_checking, refuse_in_check
@@ -34,6 +35,7 @@ _CLUSTER_PATHS = "/v1/spaces/"  # the SDK's own requests use aiohttp, and some o
 
 _instrumented: dict[Coverage, Metering] = {}  # other threads may change it, so iterate over a copy
 _handed_out: WeakSet[Any] = WeakSet()
+_installing = _native.Lock()  # checks run in parallel, and a second hook would refuse what the first has let pass
 
 
 def instrument(metering: Metering, urls: Sequence[str]) -> None:
@@ -45,7 +47,9 @@ def instrument(metering: Metering, urls: Sequence[str]) -> None:
             if other.account.label != metering.account.label:
                 raise _conflict(other, shared)
             accounts.append(other.account)
-    if not _install():
+    with _installing:
+        has_library = _install()
+    if not has_library:
         raise ConfigError("instrument: failed to import httpx2 or httpx; install the provider's client, or httpx2")
     own = {covered: other for covered, other in _instrumented.copy().items() if other.account in accounts}
     if any(each.strict for each in own.values()):
@@ -78,7 +82,8 @@ def hand_out(transport: Any) -> Any:
 def guard_checks() -> None:
     """Let replay checks refuse the model calls that no meter sees."""
     try:
-        _install()
+        with _installing:
+            _install()
     except ConfigError as error:
         report_once(f"a replay check may call a model through a client without a meter. {error}")
 
