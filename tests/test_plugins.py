@@ -54,10 +54,12 @@ def test_only_an_unlisted_skip_fails_a_strict_run(tmp_path, source, status):
 
 
 def test_commit_tier_selects_the_listed_slow_tests_and_imports_no_other_file(tmp_path):
-    files = dict.fromkeys(["tests/sdk/test_a.py", "tests/sdk/test_pythons.py", "tests/console/test_b.py"], SLOW)
-    files |= dict.fromkeys(["tests/console/conftest.py", "tests/sdk/test_types.py"], "import absent")
+    files = dict.fromkeys(
+        ["tests/api/cli/core/test_a.py", "tests/sdk/test_pythons.py", "tests/console/test_b.py"], SLOW
+    )
+    files |= dict.fromkeys(["tests/console/conftest.py", "tests/api/cli/test_demo.py"], "import absent")
     done = run_pytest(tmp_path, files, "-ptests.tiers", "--tier=commit", "--collect-only", "-q")
-    assert [line for line in done.stdout.splitlines() if "::" in line] == ["tests/sdk/test_a.py::test_slow"]
+    assert [line for line in done.stdout.splitlines() if "::" in line] == ["tests/api/cli/core/test_a.py::test_slow"]
     assert "ERROR" not in done.stdout
 
 

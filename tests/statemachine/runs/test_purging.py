@@ -330,7 +330,7 @@ def test_a_space_purges_the_runs_that_ended_first_and_only_as_many_as_needed(dri
 
 @pytest.mark.slow
 def test_a_succession_of_runs_is_never_rejected(driver: Driver) -> None:
-    configure(driver, maxRecords=40)
+    configure(driver, maxRecords=40, purgeGraceSeconds=5)
     for number in range(40):
         ended_run(driver, f"run {number}")
         wait(driver, 1_000)
