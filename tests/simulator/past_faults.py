@@ -186,4 +186,8 @@ PAST_FAULTS = {
         "agent(step(parallel(ask(), checked_stream())))",
         "--style bare-branches --incident cancel-any@4",
     ),
+    "failure_lists_a_withdrawn_question_again": (
+        "agent(catch(parallel(flaky_effect(), step(ask()), is_group=True)), raise_(outage='fatal'))",
+        "--style fan-outs",
+    ),
 }

@@ -135,6 +135,25 @@ def test_a_caught_error_withdraws_the_question_beside_it(scene, ask, join, in_st
     assert len(questions) == 1
 
 
+def test_a_later_failure_leaves_the_question_of_a_cancelled_step_withdrawn(scene):
+    order, questions = ask_beside_failure(scene, ask_in_tool, in_group)
+
+    async def program():
+        with suppress(LookupError):
+            await order()
+        await scene.act("apology")
+        if scene.first_time("outage"):
+            raise ConnectionError("the shop is down")
+        return await runstate.areceive("ok")
+
+    assert "the shop is down" in scene.run(program, attempts=1)
+    scene.job.retry()
+    scene.pause()
+    with pytest.raises(runstate.ConflictError) as refusal:
+        questions[0].answer(True)
+    assert refusal.value.details["reason"] == "withdrawn"
+
+
 def test_a_question_stays_open_if_the_error_beside_it_fails_the_attempt(scene):
     order, questions = ask_beside_failure(scene, runstate.aask, in_group)
     assert "out of stock" in scene.run(order, attempts=1)

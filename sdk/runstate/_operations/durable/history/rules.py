@@ -185,12 +185,15 @@ class History:
         return 1 if (note := self._newest_with("needsWorker")) is None else int(note.body["needsWorker"])
 
     def tail(self, routine: int) -> list[Record]:
-        """Return the responses and errors after the last start of a routine. No step has acted on them."""
+        """Return the responses and errors after the last start of a routine. No step has acted on them.
+
+        A wait's withdrawal is no error. It stays until a caller waits again, or the question would reappear.
+        """
         tail: list[Record] = []
         for record in self.records_in(routine):
             if record.kind in STARTS:
                 tail = []
-            elif record.kind == "model" or record.failed:
+            elif record.kind == "model" or (record.failed and record.takes_turn):
                 tail.append(record)
         return tail
 

@@ -247,7 +247,8 @@ export class History {
   /** Returns the responses and errors after the last start of a routine. No step has acted on them. */
   tail(routine: number): HistoryRecord[] {
     const records = this.recordsIn(routine);
-    return records.slice(records.findLastIndex(isStart) + 1).filter(({ kind, failed }) => kind === 'model' || failed);
+    const last = records.slice(records.findLastIndex(isStart) + 1);
+    return last.filter((record) => record.kind === 'model' || (record.failed && takesTurn(record)));
   }
 
   /** Returns a routine's last model call if it has failed, and no step or wait has followed it. */
