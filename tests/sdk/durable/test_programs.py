@@ -559,10 +559,11 @@ def test_a_recorded_version_keeps_a_job_on_its_old_path(scene):
     assert (scene.paid, scene.effects) == ([4, 0], ["x-1", "x-2", "x-3", "|"])
 
 
-def test_a_call_that_a_cache_skips_diverges(scene):
+@pytest.mark.parametrize("branch", [lambda call: call, asyncio.ensure_future], ids=["own task", "other task"])
+def test_a_call_that_a_cache_skips_diverges(scene, branch):
     async def program():
         if scene.first_time("setup"):
-            await scene.ask("embed")
+            await branch(scene.ask("embed"))
         await scene.act(await scene.ask("draft", "x"))
         raise RetryLater(0)
 

@@ -44,8 +44,7 @@ async def run_function(call: DurableCall, function: Callable[[], Awaitable[T]]) 
     routine.runner = current_runner()
     call.is_own = True
     try:
-        with routine.entered():
-            value = await function()
+        value = await _call(call, function)
         _note_returned(routine)
         routine.skip_notes()
         await turns.wait_for_turn(call, None)
@@ -59,6 +58,23 @@ async def run_function(call: DurableCall, function: Callable[[], Awaitable[T]]) 
             raise verdict.blamed from verdict.blamed.__cause__  # so the engine meets no wrapped RetryLater
         raise
     return value
+
+
+async def _call(call: DurableCall, function: Callable[[], Awaitable[T]]) -> T:
+    """A postponement waits for the calls that were overtaken. Otherwise each pass could skip them in silence."""
+    routine = call.routine
+    try:
+        with routine.entered():
+            return await function()
+    except Exception as error:
+        with call.store.lock:
+            has_gap = routine.replay.is_unordered and not routine.is_left
+        if has_gap and classify(error).job == "postpone":
+            routine.skip_notes()
+            with call.store.lock:
+                record = routine.replay.first_in_order()
+            await turns.wait_for_turn(call, record)
+        raise
 
 
 def _note_returned(routine: Routine) -> None:

@@ -490,6 +490,16 @@ describe('with changed code', () => {
     saw(scene, [4, 0], ['x-1', 'x-2', 'x-3', '|']);
   });
 
+  test('a call that a cache skips diverges', async (scene) => {
+    const program = async () => {
+      if (scene.firstTime('setup')) await scene.ask('embed');
+      await scene.act(await scene.ask('draft', 'x'));
+      throw new RetryLater(0);
+    };
+    startsWith(await scene.run(program, STUCK), DIVERGED);
+    saw(scene, [2, 0], ['draft-2']);
+  });
+
   test('a call that a cache skips diverges at the next new call', async (scene) => {
     const program = async () => {
       if (scene.firstTime('setup')) await scene.ask('embed');

@@ -381,6 +381,10 @@ class Replay:
         awaited = self.awaited
         return awaited is not None and awaited.place <= self._unordered_until
 
+    def first_in_order(self) -> Record | None:
+        """Return the record at which the order resumes."""
+        return next((each for each in self._due.values() if each.place > self._unordered_until), None)
+
     def note_overtaking(self, own: Record, awaited: Record) -> None:
         """Suspend the order until both records, and all between them, have been returned."""
         self._unordered_until = max(self._unordered_until, own.place, awaited.place)

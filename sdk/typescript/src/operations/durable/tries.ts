@@ -38,7 +38,13 @@ export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Pr
       () => warnIfRaced(routine),
       () => {},
     );
-    const value = await region.waitFor(result).finally(() => noteEnd(routine, region));
+    let value: T;
+    try {
+      value = await region.waitFor(result).finally(() => noteEnd(routine, region));
+    } catch (error) {
+      if (routine.replay.isUnordered && isPostponement(error)) await waitForOvertaken(routine);
+      throw error;
+    }
     routine.ending = 'returned';
     routine.skipNotes();
     await waitForTurn(routine, undefined);
@@ -57,6 +63,16 @@ export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Pr
     }
     throw error;
   }
+}
+
+function isPostponement(error: unknown): boolean {
+  return !(error instanceof Interrupted) && classify(error).job === 'postpone';
+}
+
+/** A postponement waits for the calls that were overtaken. Otherwise each pass could skip them in silence. */
+function waitForOvertaken(routine: Routine): Promise<void> {
+  routine.skipNotes();
+  return waitForTurn(routine, routine.replay.firstInOrder());
 }
 
 /** Returns whether a call in a routine was interrupted, so that its result may be incomplete. */

@@ -455,6 +455,11 @@ export class Replay {
     return awaited !== undefined && placeOf(awaited) <= this.#unorderedUntil;
   }
 
+  /** Returns the record at which the order resumes. */
+  firstInOrder(): HistoryRecord | undefined {
+    return this.#due.values().find((record) => placeOf(record) > this.#unorderedUntil);
+  }
+
   /** Suspends the order until both records, and all between them, have been returned. */
   noteOvertaking(own: HistoryRecord, awaited: HistoryRecord): void {
     this.#unorderedUntil = Math.max(this.#unorderedUntil, placeOf(own), placeOf(awaited));
