@@ -31,7 +31,7 @@ from runstate.verbs.implicit_steps import current_facts
 from runstate.verbs.once.decorator import OnceFunction, once
 from runstate.verbs.owners import UseBlock
 from runstate.verbs.queues.decorators import QueueVerbs
-from runstate.verbs.runs import Run
+from runstate.verbs.runs import GENERATED_KEY, Run
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs
 from runstate.verbs.watching import WatchVerbs
@@ -173,7 +173,8 @@ class Runstate(
         parent = self._run.current()
         fields = key_and_tags(key, tags)
         if key is None and (facts := current_facts()) is not None:
-            fields = {**fields, "key": f"runstate:{facts.key('child', parent.path, name, fields)}", "sharesCap": True}
+            generated = GENERATED_KEY + facts.key("child", parent.path, name, fields)
+            fields = {**fields, "key": generated, "sharesCap": True}
         return self._in(Run(self._space, name, deadline, parent, key_and_tags=fields))
 
     def run_id(self) -> str:

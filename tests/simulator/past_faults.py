@@ -186,6 +186,10 @@ PAST_FAULTS = {
         "agent(step(parallel(ask(), checked_stream())))",
         "--style bare-branches --incident cancel-any@4",
     ),
+    "swapped_children_repeat_a_once_function": (
+        "agent(parallel(run(flaky_effect(), is_keyless=True), run(once(), stream(), is_keyless=True)))",
+        "--mode threads --incident cancel-any@10",
+    ),
     "failure_lists_a_withdrawn_question_again": (
         "agent(catch(parallel(flaky_effect(), step(ask()), is_group=True)), raise_(outage='fatal'))",
         "--style fan-outs",

@@ -51,10 +51,18 @@ class _Notes:
 _notes_by_store: WeakKeyDictionary[Store, _Notes] = WeakKeyDictionary()
 
 
+def home_of(current: Run, *identity: Any) -> Run:
+    """Return the run for a call. That is the current one, unless a replay has given its caller another child."""
+    routine = ROUTINE.get()
+    if routine is None or (kind := current.kind) == current.path:
+        return current
+    return current.at(routine.facts.home(current.path, kind, *identity))
+
+
 def place(routine: Routine, current: Run, identity: str) -> Placement:
     """Return the placement of a step. Call this just before the step, also if that will only be replayed."""
     if current.transient_id is None:
-        return Placement(current)
+        return Placement(home_of(current, "send", identity))
     return _NotedPlacement(routine, current, current.transient_id, identity)
 
 

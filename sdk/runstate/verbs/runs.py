@@ -13,7 +13,7 @@ import asyncio
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from datetime import datetime
@@ -43,6 +43,7 @@ from runstate.units import Duration
 from runstate.verbs.context import RunContext, RunInfo, context
 
 POLL_INTERVAL_SECONDS = 5.0
+GENERATED_KEY = "runstate:"  # begins the key that a durable job gives to a child without one
 WATCH_AFTER_SHARE = 0.2  # of that interval; the run is joined by then, and most calls have ended
 
 USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
@@ -246,6 +247,23 @@ class Run:
         if self._existing is not None:
             return [self._existing.name, self._existing.key]
         return [self._id or self.name or self.space.session.config.run, None]
+
+    @property
+    def kind(self) -> list[Any]:
+        """Its `path`, with a name and tags in place of each generated key. A replay can swap the runs of one kind."""
+        if self.parent is None:
+            return self.path
+        is_generated = self._key_and_tags.get("key", "").startswith(GENERATED_KEY)
+        return [*self.parent.kind, [self.name, self._key_and_tags.get("tags")] if is_generated else self.path[-1]]
+
+    def at(self, path: Sequence[str | None]) -> Run:
+        """Return the run of the same `kind` that has a path."""
+        if self.parent is None or self.path == path:
+            return self
+        fields = {**self._key_and_tags, "key": path[-1]}
+        run = Run(self.space, self.name, parent=self.parent.at(path[:-1]), key_and_tags=fields)
+        run.deadline = self.deadline
+        return run
 
     @property
     def _reopens(self) -> bool:

@@ -30,6 +30,7 @@ from runstate.errors import ConfigError, ConflictError
 from runstate.keys import NAME_CHARACTERS, check_name, hash_args
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.implicit_steps import current_facts, unless_recorded
+from runstate.verbs.placement import home_of
 from runstate.verbs.queues.job_keys import count_call
 from runstate.verbs.runs import Run, Verbs
 
@@ -50,6 +51,7 @@ async def _sleep(
         when = {"at": parse_moment(until, "until").isoformat()}
     if is_checking():  # it ends at the last record, so the job has slept already
         return
+    run = home_of(run, "sleep", name)
     timer_name = _timer_name(run, name)
     if timer_name != name:  # a run that never ends would otherwise keep a timer for each of its jobs
         when["temporary"] = True

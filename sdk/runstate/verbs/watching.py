@@ -30,6 +30,7 @@ from runstate.verbs.durable.fake_job import fake_routine
 from runstate.verbs.events import RunEvent, emit, event_fields, run_event
 from runstate.verbs.implicit_steps import unless_recorded
 from runstate.verbs.owners import check_run
+from runstate.verbs.placement import home_of
 from runstate.verbs.runs import Run, Verbs
 
 _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}
@@ -214,8 +215,9 @@ class WatchVerbs(Verbs):
     async def _emit(self, fields: dict[str, Any], *, blocking: bool) -> str:
         if (fake := fake_routine()) is not None:
             return fake.emit(fields)
-        with (run := check_run(self._run.current(), "emit")).monitor(), keeping_busy("emit"):
-            identity = ["emit", fields["type"], fields["payload"]]
+        identity = ["emit", fields["type"], fields["payload"]]
+        run = home_of(check_run(self._run.current(), "emit"), *identity)
+        with run.monitor(), keeping_busy("emit"):
             return await unless_recorded(run, identity, lambda: emit(run, fields), blocking=blocking, at_once=True)
 
     def status(self) -> RunStatus:

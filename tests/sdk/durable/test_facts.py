@@ -166,6 +166,55 @@ def test_a_replay_passes_through_a_child_run_that_it_has_finished(scene, quote):
     assert scene.restart(program, approve=True, attempts=1) == 100
 
 
+@pytest.mark.parametrize("place", ["handler", "step"])
+def test_branches_that_swap_their_children_repeat_nothing(scene, place):
+    async def pay(name: str) -> None:
+        scene.effects.append(name)
+
+    buy = scene.client.once(scene.client.limit(scene.name, max=100, per="minute")(pay))
+
+    async def work(name):
+        with runstate.use(scene.client.child("item")):
+            await buy(name)
+            await buy("a bag")
+            if place == "handler":
+                await scene.client.aemit("progress", {"name": name})
+        if scene.first_time(name):
+            raise ConnectionError("the shop is down")
+        return name
+
+    async def branch(name, part):
+        with runstate.use(part):
+            return await (step(work) if place == "step" else work)(name)
+
+    async def program():
+        parts = [scene.client.child("part") for _ in range(2)]
+        if not scene.first_time("pass"):  # as if the second branch had come first
+            parts.reverse()
+        results = await asyncio.gather(*map(branch, "ab", parts), return_exceptions=True)
+        if errors := [each for each in results if isinstance(each, Exception)]:
+            raise errors[0]
+        return results
+
+    assert scene.run(program) == ["a", "b"]
+    assert sorted(scene.effects) == ["a", "a bag", "a bag", "b"]
+    assert len(emitted(scene.client)) == (2 if place == "handler" else 0)
+
+
+def test_a_gather_keeps_its_jobs_if_a_replay_swaps_its_child(scene, agents):
+    async def lead():
+        parts = [scene.client.child("part") for _ in range(2)]
+        with runstate.use(parts[scene.first_time("pass")]):
+            return await agents.queue.agather(["slow"])
+
+    scene.start(lead, pause_after=0)
+    with serving(scene.client):
+        wait_for_pause(scene, agents)
+        agents.released.add("slow")
+        assert scene.job.result(HANG_SECONDS) == ["slow"]
+    assert agents.started == ["slow"]
+
+
 def test_a_retry_from_the_start_gets_a_new_child_run(scene):
     async def program():
         scene.effects.append(await scene.client.child("research").arun_id())

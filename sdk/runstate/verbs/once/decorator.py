@@ -48,6 +48,7 @@ from runstate.verbs.implicit_steps import current_facts, unless_recorded
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import CallKey, KeyMaker
 from runstate.verbs.owners import require_run
+from runstate.verbs.placement import home_of
 from runstate.verbs.runs import Run, used_run
 from runstate.verbs.wrapper import check_function, wrap_function
 
@@ -119,8 +120,8 @@ def once(
     tools.declare(keys.name, getattr(function, "__name__", ""))
 
     async def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any], *, blocking: bool) -> bool:
-        current = run.current()
         call = keys.key_to_forget(args, kwargs)
+        current = home_of(run.current(), "once", call.text, call.fingerprint)
         return await unless_recorded(current, ["forget", call.text], lambda: _forget(current, call), blocking=blocking)
 
     def forget(*args: Any, **kwargs: Any) -> bool:
@@ -169,7 +170,8 @@ class _OnceHooks(StackableHooks):
         """Raise ConfigError before any work starts if its result could not be restored."""
         self._store = run.space.session.config.payload_store
         settings.codec.check()
-        self._run = run
+        self._run = home_of(run, "once", key.text, key.fingerprint)
+        self._is_moved = self._run is not run
         self._settings = settings
         self._key = key
         self.busy_call = f"once {settings.name!r}"
@@ -182,7 +184,7 @@ class _OnceHooks(StackableHooks):
         self._is_shared = used_run() is not None and not run.is_used  # called by a request, but in another run
         self._facts = current_facts()
         if self._facts is not None:
-            self._call, text = self._facts.match(run.path, "once", key.text, key.fingerprint)
+            self._call, text = self._facts.match(self._run.path, "once", key.text, key.fingerprint)
             self.recorded = None if text is None else StoredResult(json.loads(text))
 
     async def begin(self) -> StoredResult | None:
@@ -240,7 +242,7 @@ class _OnceHooks(StackableHooks):
         return None
 
     async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
-        if not payloads.is_checked(self._store):
+        if self._is_moved or not payloads.is_checked(self._store):
             return None
         await self._prepare(space)
         key, seconds, ttl_ms = self._key, self._settings.lease_seconds, self._settings.ttl_ms

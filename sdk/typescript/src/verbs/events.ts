@@ -10,6 +10,7 @@ import { isChecking } from '../runtime/checking.js';
 import { currentRun } from './current-run.js';
 import { fakeRoutine } from './durable/fake-job.js';
 import { unlessRecorded } from './implicit-steps.js';
+import { homeOf } from './placement.js';
 import type { Run } from './runs.js';
 
 const APPLICATION_TYPE = /^[A-Za-z][\w:-]{0,63}$/;
@@ -105,6 +106,7 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
   if (isChecking()) return '';
   const fake = fakeRoutine();
   if (fake !== undefined) return fake.emit(type, payload);
+  run = homeOf(run, 'emit', type, payload);
   const space = run.space.pin();
   const request = async (): Promise<string> => {
     const { id: scopeId } = await run.join(signal);

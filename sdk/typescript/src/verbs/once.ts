@@ -36,6 +36,7 @@ import { isOwnSignal } from './context.js';
 import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
 import { currentFacts, unlessRecorded } from './implicit-steps.js';
+import { homeOf } from './placement.js';
 import { type ContextData, contextData, define, isSecondClosure } from './once-keys.js';
 import { checkOnce } from './owners.js';
 import { type Run, usedRun } from './runs.js';
@@ -140,7 +141,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     adapt,
     decidesOutcome: true,
     busyCall: `once '${name}'`,
-    prepare(run, call, receiver, args) {
+    prepare(current, call, receiver, args) {
       checkOnce(home, `once '${name}'`);
       const data = dataOf(args);
       const id = identify(receiver, args, data);
@@ -152,6 +153,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
       };
       const attempts = ownAttempts ?? (currentJob() ? ATTEMPTS_MAX : 3);
       const shared = usedRun.getStore() !== undefined && !followsUse(home);
+      const run = homeOf(current, 'once', `${name}:${id}`);
       const facts = currentFacts();
       const fact = facts?.match(run.path, 'once', `${name}:${id}`);
       const keep = (sent: unknown): void => facts?.keep(fact!.call, sent);
@@ -171,14 +173,15 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
           if (recorded !== undefined) return restore(run.space, parse(recorded), call, run.signal);
           return (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal);
         },
-        stage: async ({ space, scopeId, signal }) => (await callIn(scopeId, space, signal)).stage(signal),
+        stage: async ({ space, scopeId, signal }) =>
+          run === current ? (await callIn(scopeId, space, signal)).stage(signal) : undefined,
       };
     },
   });
   return Object.assign(wrapper, {
     async forget(this: unknown, ...args: unknown[]): Promise<boolean> {
       const id = identify(this === wrapper ? undefined : this, adapt(args), dataOf(args));
-      const run = currentRun(home);
+      const run = homeOf(currentRun(home), 'once', `${name}:${id}`);
       const signals = [options.signal, splitSignal(args).signal];
       return unlessRecorded(run, ['forget', `${name}:${id}`], () =>
         withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal, signals.some(isOwnSignal))),

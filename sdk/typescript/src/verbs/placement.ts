@@ -8,6 +8,7 @@
  * An import changes the run's ID, but keeps keys. So the run also gets a *marker*: an empty child with a unique key.
  */
 
+import { isDeepStrictEqual } from 'node:util';
 import { ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError } from '../errors.js';
 import { hashArguments } from '../keys.js';
 import { classify } from '../operations/consuming/verdicts.js';
@@ -55,10 +56,18 @@ export interface Placement {
   find(): Promise<Run>;
 }
 
+/** Returns the run for a call. That is the current one, unless a replay has given its caller another child. */
+export function homeOf(current: Run, ...identity: unknown[]): Run {
+  const routine = routines.getStore();
+  if (routine === undefined || isDeepStrictEqual(current.kind, current.path)) return current;
+  return current.at(routine.facts.home(current.path, current.kind, ...identity));
+}
+
 /** Returns the placement of a step. Call this just before the step, also if that will only be replayed. */
 export function place(routine: Routine, current: Run, identity: string, signal: AbortSignal | undefined): Placement {
   if (current.transientId !== undefined) return new NotedPlacement(routine, current, identity, signal);
-  return { send: (work) => work(current), find: () => Promise.resolve(current) };
+  const home = homeOf(current, 'send', identity);
+  return { send: (work) => work(home), find: () => Promise.resolve(home) };
 }
 
 class NotedPlacement implements Placement {

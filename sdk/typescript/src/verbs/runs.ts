@@ -6,6 +6,7 @@
  */
 
 import { randomUUID } from 'node:crypto';
+import { isDeepStrictEqual } from 'node:util';
 import { ConflictError, StoppedError } from '../errors.js';
 import { hashArguments } from '../keys.js';
 import { pollerOf } from '../operations/consuming/cancellations.js';
@@ -25,6 +26,9 @@ import { contexts, type RunInfo } from './context.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
 
 const WATCH_AFTER_SHARE = 0.2; // of the interval between reads; the run is joined by then, and most calls have ended
+
+/** Begins the key that a durable job gives to a child without one. */
+export const GENERATED_KEY = 'runstate:';
 
 /** The run of the innermost `use`. */
 export const usedRun = callStorage<Run>();
@@ -88,6 +92,21 @@ export class Run {
     if (origin.kind === 'child') return [...this.#parent!.path, origin.key ?? this.transientId!];
     if (origin.kind === 'id') return this.#owner.#admittedPath ?? [origin.id, null];
     return [origin.name ?? this.#owner.#rootName!, null];
+  }
+
+  /** Its `path`, with a name and tags in place of each generated key. A replay can swap the runs of one kind. */
+  get kind(): unknown[] {
+    const origin = this.#origin;
+    if (origin.kind !== 'child') return this.path;
+    const isGenerated = origin.key?.startsWith(GENERATED_KEY);
+    return [...this.#parent!.kind, isGenerated ? [origin.name ?? null, origin.tags ?? null] : this.path.at(-1)];
+  }
+
+  /** Returns the run of the same `kind` that has a path. */
+  at(path: readonly (string | null)[]): Run {
+    const origin = this.#origin;
+    if (origin.kind !== 'child' || isDeepStrictEqual(this.path, path)) return this;
+    return new Run(this.space, { ...origin, key: path.at(-1)! }, this.#parent!.at(path.slice(0, -1)));
   }
 
   /** Whether this is the run that a client's settings name. Only such a client follows `use`. */

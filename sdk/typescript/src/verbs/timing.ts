@@ -20,6 +20,7 @@ import { currentJob } from '../operations/job-context.js';
 import { isChecking } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
 import { currentFacts, unlessRecorded } from './implicit-steps.js';
+import { homeOf } from './placement.js';
 import { countCall } from './queues/job-keys.js';
 import type { Run } from './runs.js';
 
@@ -49,6 +50,7 @@ export async function sleep(
   const afterSeconds = duration === undefined ? undefined : Math.ceil(durationMs(duration, 'duration') / 1000);
   const at = timestamp(until, 'until');
   if (isChecking()) return; // it ends at the last record, so the job has slept already
+  run = homeOf(run, 'sleep', name);
   const params = { name: timerName(run, name) };
   const temporary = params.name !== name || undefined; // a run that never ends would keep a timer for each of its jobs
   const wait = async (): Promise<void> => {

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
+import { setImmediate } from 'node:timers/promises';
 import { context, Meter, receive, RetryLater, step, use } from 'runstate-cluster-sdk';
 import { Space } from '../../dist/session/space.js';
 import { HANG_SECONDS } from '../support/server.js';
@@ -106,6 +107,26 @@ describe('the facts of a history', { concurrency: true }, () => {
       return price;
     };
     assert.equal(await s.restart(program, { approve: true, attempts: 1 }), 100);
+  });
+
+  test('let branches swap their child runs without repeating anything', async (s) => {
+    const buy = s.rs.once((name) => void s.effects.push(name), { name: 'buy' });
+    const branch = async (name) => {
+      if (s.firstTime(`delay ${name}`) === (name === 'a')) await setImmediate(); // which decides the order
+      await use(s.rs.child('part'), async () => {
+        await buy(name);
+        await buy('a bag');
+        await s.rs.emit('progress', { name });
+      });
+    };
+    const program = async () => {
+      await Promise.all(['a', 'b'].map(branch));
+      if (s.firstTime('pass')) throw new RetryLater(0);
+      return 'done';
+    };
+    assert.equal(await s.run(program), 'done');
+    assert.deepEqual(s.effects.toSorted(), ['a', 'a bag', 'a bag', 'b']);
+    assert.equal((await emitted(s)).length, 2);
   });
 
   test('give a retry from the start a new child run', async (s) => {

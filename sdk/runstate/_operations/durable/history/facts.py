@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Sequence
+from itertools import count, takewhile
 from typing import Any
 
+from runstate._operations.durable.history.homes import Homes
 from runstate._operations.durable.history.rules import HANDLER
 from runstate._operations.durable.history.store import Store
 from runstate.keys import hash_args
@@ -25,6 +28,7 @@ class Facts:
         notes = store.history.notes_in(routine, "facts")
         self._recorded: dict[str, str] = {call: text for note in notes for call, text in note.body["facts"].items()}
         self._unwritten: dict[str, str] = {}
+        self._homes: dict[str, Homes] = {}
 
     def match(self, *identity: Any) -> tuple[str, str | None]:
         """Count a call. Return its name, and the JSON of its result if the history has one."""
@@ -59,6 +63,26 @@ class Facts:
         key = hash_args([self._store.id, HANDLER, call, self._store.last_loaded])
         self.record(call, key)
         return key
+
+    def home(self, path: Sequence[str | None], *identity: Any) -> Sequence[str | None]:
+        """Return the path of the child run in which a call belongs, given that of the caller's.
+
+        A new home is recorded at once, because the call's effect outlasts an attempt that records nothing else.
+        """
+        digest = hash_args(identity)
+        with self._store.lock:
+            if digest not in self._homes:
+                names = takewhile(self._recorded.__contains__, (f"{digest}@{number}" for number in count(1)))
+                self._homes[digest] = Homes(self._recorded[name] for name in names)
+            homes = self._homes[digest]
+            if (home := homes.assign(json.dumps(path))) not in homes.known:
+                homes.known.add(home)
+                fact = {f"{digest}@{len(homes.known)}": home}
+                if self._store.is_half_full:
+                    self._unwritten |= fact
+                else:
+                    self._store.append("note", self._routine, {"facts": fact})
+        return list(json.loads(home))
 
     def write(self) -> None:
         """Call this before each record of the routine. Hold the store's lock."""

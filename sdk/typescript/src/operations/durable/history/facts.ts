@@ -8,6 +8,7 @@
 import { parse } from '../../../json.js';
 import { hashArguments } from '../../../keys.js';
 import { toJson } from './exceptions.js';
+import { Homes } from './homes.js';
 import { HANDLER } from './rules.js';
 import type { Store } from './store.js';
 
@@ -16,6 +17,7 @@ export class Facts {
   readonly #counts = new Map<string, number>();
   readonly #recorded: Map<string, string>;
   readonly #unwritten = new Map<string, string>();
+  readonly #homes = new Map<string, Homes>();
 
   constructor(
     private readonly store: Store,
@@ -54,6 +56,30 @@ export class Facts {
     const key = hashArguments([this.store.id, HANDLER, call, this.store.lastLoaded]);
     this.record(call, key);
     return key;
+  }
+
+  /**
+   * Returns the path of the child run in which a call belongs, given that of the caller's.
+   *
+   * A new home is recorded at once, because the call's effect outlasts an attempt that records nothing else.
+   */
+  home(path: readonly (string | null)[], ...identity: unknown[]): (string | null)[] {
+    const digest = hashArguments(identity);
+    const homes = this.#homes.getOrInsertComputed(digest, () => new Homes(this.#recordedHomes(digest)));
+    const home = homes.assign(JSON.stringify(path));
+    if (!homes.known.has(home)) {
+      homes.known.add(home);
+      const name = `${digest}@${homes.known.size}`;
+      if (this.store.isHalfFull) this.#unwritten.set(name, home);
+      else this.store.appendNote(this.routine, { facts: { [name]: home } });
+    }
+    return JSON.parse(home) as (string | null)[];
+  }
+
+  *#recordedHomes(digest: string): Iterable<string> {
+    for (let number = 1; this.#recorded.has(`${digest}@${number}`); number++) {
+      yield this.#recorded.get(`${digest}@${number}`)!;
+    }
   }
 
   /** Call this before each record of the routine. */
