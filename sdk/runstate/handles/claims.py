@@ -36,7 +36,9 @@ from runstate.errors import ConflictError
 TIMEOUT_MS = DefaultTimeout(30_000)
 
 
-def _claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
+def claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
+    """Return the request that acquires a key."""
+
     async def list_holders() -> list[tuple[Identity, Mapping[str, Any]]]:
         rows = (await space.request("GET", "/claims", query={"scopeId": scope_id, "key": key})).body["claims"]
         return [((row["claimId"], row["generation"]), row) for row in rows if row["state"] == "HELD"]
@@ -123,7 +125,7 @@ class ClaimRef:
             DeadlockError: The key's owner waits for this call, for example in an enclosing `with` block.
             StoppedError: The run has ended.
         """
-        request = _claim_target(self._space, self.scope_id, self.key)
+        request = claim_target(self._space, self.scope_id, self.key)
         call = acquire(self._space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
         return ClaimLease(await run_async(call, release_in_background))
 
@@ -219,7 +221,7 @@ class BlockingClaimRef:
         self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> BlockingClaimLease:
         """Acquire the claim. See `ClaimRef.acquire`."""
-        request = _claim_target(self._space, self.scope_id, self.key)
+        request = claim_target(self._space, self.scope_id, self.key)
         call = acquire(self._space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
         return BlockingClaimLease(run_sync(call, release_in_background))
 

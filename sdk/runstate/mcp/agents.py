@@ -26,7 +26,6 @@ from runstate.errors import (
     UnavailableError,
     ValidationError,
 )
-from runstate.handles.claims import ClaimLease
 from runstate.handles.mailbox_settings import MailboxesAPI
 from runstate.handles.scopes import ScopeHandle, ScopesAPI
 from runstate.mcp import hooks, pages
@@ -50,13 +49,13 @@ class Held:
         key: Identifies it within its kind.
         view: How tool results show it.
         lease: The lease, which the SDK renews.
-        release: Gives it back without counting a failed attempt.
+        release: Gives it back without counting a failed attempt. It runs on the private loop.
     """
 
     kind: str
     key: str
     view: Mapping[str, Any]
-    lease: Lease | ClaimLease
+    lease: Lease
     release: Callable[[], Awaitable[object]] = field(repr=False)
 
 
@@ -68,7 +67,7 @@ class HeldDelivery(Held):
 
     @classmethod
     def of(cls, kind: str, key: str, view: Result, received: deliveries.LeasedMessage) -> HeldDelivery:
-        return cls(kind, key, view, received.lease, lambda: run_async(received.finish("take-back")), received)
+        return cls(kind, key, view, received.lease, lambda: received.finish("take-back"), received)
 
 
 @dataclass(frozen=True)
@@ -152,8 +151,8 @@ class Agent:
 
     async def release(self, leases: Iterable[Held]) -> None:
         """Give leases back, even if the call is cancelled. One that cannot be released expires."""
-        if tasks := [self._release(held) for held in list(leases)]:
-            await asyncio.wait(tasks)
+        if leases := list(leases):
+            await asyncio.wait([self._release(leases)])
 
     async def release_all(self, reason: str) -> None:
         """Give back every lease, and report each as lost for this reason."""
@@ -205,22 +204,26 @@ class Agent:
     def _collect_lost(self) -> None:
         for held in [held for held in self._held.values() if held.lease.is_lost]:
             self._note_lost(held, str(held.lease.signal.reason or "the lease could not be renewed in time"))
-            self._release(held)  # the cluster may still count it as held
+            self._release([held])  # the cluster may still count it as held
 
     def _note_lost(self, held: Held, reason: str) -> None:
         if held.kind != "message":  # it is simply delivered again
             self._lost.append({"kind": held.kind, **held.view, "reason": reason})
 
-    def _release(self, held: Held) -> asyncio.Task[None]:
-        async def release() -> None:
+    def _release(self, leases: list[Held]) -> asyncio.Task[None]:
+        async def release(held: Held) -> None:
             try:
                 await held.release()
             except RunstateError as error:
                 logger.info("failed to release the %s %r, so its lease will expire: %s", held.kind, held.key, error)
 
-        if self._held.get((held.kind, held.key)) is held:
-            del self._held[held.kind, held.key]
-        return self._spawn(release())
+        async def release_together() -> None:
+            await asyncio.gather(*map(release, leases))  # started on the private loop, the requests share batches
+
+        for held in leases:
+            if self._held.get((held.kind, held.key)) is held:
+                del self._held[held.kind, held.key]
+        return self._spawn(run_async(release_together(), shield=True))
 
     def _spawn[T](self, call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(call)

@@ -11,7 +11,7 @@ from runstate.config import process_holder
 from runstate.handles.scopes import ScopesAPI
 from runstate.mcp import hooks
 from runstate.mcp.locks import list_claims
-from runstate.mcp.paths import Resolver, overlaps, split_key
+from runstate.mcp.paths import KeyIndex, Resolver, split_key
 from runstate.mcp.settings import Settings
 
 
@@ -29,9 +29,9 @@ async def find_conflicts(settings: Settings, paths: Sequence[str]) -> list[str]:
         await run_async(session.close())
     server = None if settings.agent else hooks.own_server()
     conflicts = []
+    index = KeyIndex(keys)
     for claim in claims:
-        key = next((key for key in keys if overlaps(key, claim["key"])), None)
-        if key is None:
+        if not index.overlapping(claim["key"]):
             continue
         session_id = claim["holderSession"]
         if claim["holder"] == settings.agent or (server and session_id.startswith(hooks.session_prefix(server))):

@@ -8,19 +8,22 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from runstate._operations.acquire import acquire, release
 from runstate._runtime.loop import run_async
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import ConflictError, TimeoutError, ValidationError
+from runstate.handles.claims import claim_target
 from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages
 from runstate.mcp.agents import Agent, Held, Result, Runs
-from runstate.mcp.paths import FILE, Resolver, overlaps, split_key
+from runstate.mcp.paths import FILE, KeyIndex, Resolver, split_key
 from runstate.mcp.settings import check_name
 
 RESOURCE = "resource:"
 KEY_CHARACTERS = 512
 TARGETS_MAX = 200
+RACE_SECONDS = 1.0  # how long the loser of a race may take to release its keys
 PAGE_LOCKS = 300  # more than fit on a page
 
 Targets = dict[str, dict[str, str]]  # for each claim key, the path or resource as the agent gave it
@@ -28,7 +31,7 @@ Claim = Mapping[str, Any]
 
 
 async def lock(agent: Agent, runs: Runs, paths: Sequence[str], resources: Sequence[str], wait_seconds: float) -> Result:
-    """Acquire all targets or none. While it waits for one, the call holds no other, so it cannot deadlock."""
+    """Acquire all targets or none. While it waits for a holder, the call holds no other, so it cannot deadlock."""
     targets = await _resolve(agent, paths, resources)
     deadline = asyncio.get_running_loop().time() + wait_seconds
     async with agent.acquiring("lock", targets):
@@ -59,36 +62,69 @@ async def _lock(agent: Agent, run: ScopeHandle, targets: Targets, deadline: floa
             await asyncio.sleep(min(random.uniform(0, 0.1 if claim["key"] == key else 1.0), deadline - time()))
             if claim["key"] == key:
                 with suppress(TimeoutError):
-                    acquired[key] = await _acquire(agent, run, key, targets[key], max(deadline - time(), 0.001))
+                    await run_async(_acquire(agent, run, key, targets, acquired, max(deadline - time(), 0.001)))
     finally:
         await agent.release(acquired.values())
 
 
 async def _acquire_all(agent: Agent, run: ScopeHandle, targets: Targets, acquired: dict[str, Held]) -> dict[str, Claim]:
-    """Add the missing targets to `acquired` without waiting, and return the claims of others that are in the way."""
-    conflicts: dict[str, Claim] = {}
+    """Add the missing targets to `acquired`, and return the claims of others that are in the way."""
     owned = agent.holding("lock")
-    for key in sorted(targets.keys() - acquired.keys() - owned.keys()):  # of two racing calls, one then gets all
+    wanted = {key: view for key, view in targets.items() if key not in owned}
+    if len(wanted) > 1 and (conflicts := await _find_conflicts(agent, run, wanted)):
+        return conflicts
+    while conflicts := await run_async(_acquire_free(agent, run, wanted, acquired)):
+        # Two racing calls can each get a part. Both give up the keys after their first conflict, so the one that is
+        # further in key order gets all.
+        first = min(conflicts)
+        await agent.release([acquired.pop(key) for key in list(acquired) if key > first])
+        if not acquired:
+            break
         try:
-            acquired[key] = await _acquire(agent, run, key, targets[key], 0)
+            await run_async(_acquire(agent, run, first, wanted, acquired, RACE_SECONDS))
+        except TimeoutError:
+            break
+    # A path that does not exist here may be a directory to another agent. Each agent lists the claims after acquiring
+    # its own, so at least one of two sees the overlap.
+    return ({first: conflicts[first]} if conflicts else {}) | await _find_conflicts(agent, run, wanted)
+
+
+async def _acquire_free(
+    agent: Agent, run: ScopeHandle, targets: Targets, acquired: dict[str, Held]
+) -> dict[str, Claim]:
+    """Add the free targets to `acquired`, and return the others. On the private loop, the requests share batches."""
+    conflicts: dict[str, Claim] = {}
+
+    async def attempt(key: str) -> None:
+        try:
+            await _acquire(agent, run, key, targets, acquired, 0)
         except ConflictError as error:
             if error.code != "CLAIM_HELD":
                 raise
             conflicts[key] = {**error.details, "key": key}
-            break
-    # A path that does not exist here may be a directory to another agent. Each agent lists the claims after acquiring
-    # its own, so at least one of two sees the overlap.
-    for claim in await list_claims(agent.space, run.id):
-        if claim["holderSession"] != agent.session.id:
-            conflicts |= {key: claim for key in targets if key not in owned and overlaps(key, claim["key"])}
+
+    for error in await asyncio.gather(*map(attempt, sorted(targets.keys() - acquired.keys())), return_exceptions=True):
+        if error is not None:  # only now, so that the caller releases all the others
+            raise error
     return conflicts
 
 
-async def _acquire(agent: Agent, run: ScopeHandle, key: str, view: dict[str, str], wait_seconds: float) -> Held:
-    lease = await run.claim(key).acquire(
-        lease_seconds=agent.settings.lease_seconds, wait=wait_seconds > 0, timeout_ms=wait_seconds * 1000
+async def _find_conflicts(agent: Agent, run: ScopeHandle, targets: Targets) -> dict[str, Claim]:
+    """Return another agent's claim for each target that one overlaps."""
+    index = KeyIndex(targets)
+    others = [claim for claim in await list_claims(agent.space, run.id) if claim["holderSession"] != agent.session.id]
+    return {key: claim for claim in others for key in sorted(index.overlapping(claim["key"]))}
+
+
+async def _acquire(
+    agent: Agent, run: ScopeHandle, key: str, targets: Targets, acquired: dict[str, Held], wait_seconds: float
+) -> None:
+    """Add one target to `acquired`, where a cancelled caller still finds it. Run this on the private loop."""
+    request, seconds = claim_target(agent.space, run.id, key), agent.settings.lease_seconds
+    granted = await acquire(
+        agent.space, request, lease_seconds=seconds, wait=wait_seconds > 0, timeout_ms=wait_seconds * 1000
     )
-    return Held("lock", key, view, lease, lease.release)
+    acquired[key] = Held("lock", key, targets[key], granted.lease, lambda: release(granted))
 
 
 async def unlock(agent: Agent, runs: Runs, paths: Sequence[str], resources: Sequence[str], everything: bool) -> Result:

@@ -12,6 +12,9 @@ import re
 import socket
 import subprocess
 import unicodedata
+from collections import defaultdict
+from collections.abc import Iterable
+from functools import cache, reduce
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -26,12 +29,13 @@ _GIT_LOCATION = ("GIT_DIR", "GIT_WORK_TREE", "GIT_COMMON_DIR", "GIT_INDEX_FILE")
 
 
 class Resolver:
-    """Resolves the paths of one call. It blocks, and caches what git reports."""
+    """Resolves the paths of one call. It blocks, and caches what git and the file system report."""
 
     def __init__(self, root: Path | None) -> None:
         """Relative paths start from `root`, or from the working directory if that is in a repository."""
         self._root = root
         self._repositories: dict[Path, str] = {}
+        self._stored_child = cache(_stored_child)
 
     def file_key(self, text: str) -> str:
         """Return the key of a file, which need not exist. Raises ValidationError for a directory or a pattern."""
@@ -55,7 +59,8 @@ class Resolver:
         base = Path() if given.is_absolute() else self._base(text)
         if not os.path.lexists(base / given) and _is_pattern(str(given), base):
             raise ValidationError(f"{text!r:.200} is a pattern, and patterns are not expanded. List the files instead.")
-        return _as_stored(Path(os.path.realpath(base / given)))
+        anchor, *names = Path(os.path.realpath(base / given)).parts
+        return reduce(self._stored_child, names, Path(anchor))
 
     def _base(self, text: str) -> Path:
         base = self._root or Path.cwd()
@@ -91,12 +96,25 @@ def split_key(key: str) -> tuple[str, str]:
     return repository, path
 
 
-def overlaps(first: str, second: str) -> bool:
-    """Return whether two keys are equal, or one names a directory that contains the other."""
-    if not (first.startswith(FILE) and second.startswith(FILE)):
-        return first == second
-    short, long = sorted((first, second), key=len)
-    return long == short or long.startswith(short if short.endswith("/") else f"{short}/")
+class KeyIndex:
+    """A set of keys, which finds those that overlap another key without comparing it with each of them."""
+
+    def __init__(self, keys: Iterable[str]) -> None:
+        self._keys = set(keys)
+        self._within = defaultdict[str, set[str]](set)
+        for key in self._keys:
+            for directory in _directories(key):
+                self._within[directory].add(key)
+
+    def overlapping(self, key: str) -> set[str]:
+        """Return the keys that equal this one, name a directory that contains it, or lie in the one that it names."""
+        return self._keys.intersection([key, *_directories(key)]).union(self._within.get(key, ()))
+
+
+def _directories(key: str) -> list[str]:
+    """Return the keys of the directories that contain a file. Only that of a root ends with a slash."""
+    slashes = re.finditer("/", key) if key.startswith(FILE) else ()
+    return [key[:end] for slash in slashes for end in slash.span()]
 
 
 def _is_pattern(text: str, base: Path) -> bool:
@@ -104,18 +122,15 @@ def _is_pattern(text: str, base: Path) -> bool:
     return bool(re.search(r"[*?]|\{[^{}]*,[^{}]*\}", text) or ("[" in text and glob.glob(text, root_dir=base)))
 
 
-def _as_stored(path: Path) -> Path:
-    """Correct the case of the existing parts of a path. This changes only paths on a case-insensitive file system."""
-    stored = Path(path.anchor)
-    for part in path.parts[1:]:
-        try:
-            names = os.listdir(stored) if os.path.lexists(stored / part) else []
-        except OSError:
-            names = []
-        if part not in names:
-            part = next((name for name in names if _fold(name) == _fold(part)), part)
-        stored /= part
-    return stored
+def _stored_child(directory: Path, name: str) -> Path:
+    """Return a path in a directory, with its stored case. That differs only on a case-insensitive file system."""
+    try:
+        names = os.listdir(directory) if os.path.lexists(directory / name) else []
+    except OSError:
+        names = []
+    if name not in names:
+        name = next((stored for stored in names if _fold(stored) == _fold(name)), name)
+    return directory / name
 
 
 def _fold(name: str) -> str:

@@ -81,10 +81,7 @@ async def finish(agent: Agent, runs: Runs, key: str, result: str, error: str) ->
 
 
 def _hold(key: str, found: once.HeldKey) -> _HeldKey:
-    async def release() -> None:
-        await run_async(found.finish("fail", **_RELEASE))
-
-    return _HeldKey("once", key, {"key": key}, found.lease, release, found)
+    return _HeldKey("once", key, {"key": key}, found.lease, lambda: found.finish("fail", **_RELEASE), found)
 
 
 async def _find_holder(space: Space, run: ScopeHandle, key: str) -> str | None:

@@ -1,7 +1,11 @@
 """The lock tools."""
 
 import asyncio
+import json
 
+from chaos.harness.waiting import HANG_SECONDS
+from runstate._transport.http import HttpClient
+from runstate.mcp import locks
 from tests.sdk.mcp.support import in_loop, serving, two_agents, until
 
 
@@ -131,3 +135,47 @@ async def test_a_directory_that_does_not_exist_yet_conflicts_with_its_files(sett
             assert (await bob.lock(paths=[path]))["conflicts"][0]["holder"] == "ann"
         assert "List the files" in await bob.error("lock", paths=["src"])
         assert len((await bob.locks())["locks"]) == 2
+
+
+@in_loop
+async def test_200_locks_take_a_few_log_entries(settings, monkeypatch):
+    entries, send = set(), HttpClient.send
+
+    async def record(self, method, url, target, *rest, **options):
+        response = await send(self, method, url, target, *rest, **options)
+        if target.endswith("/batch"):
+            entries.update(result["index"] for result in json.loads(response.body)["results"])
+        elif method == "POST":
+            entries.add(int(response.headers["X-Raft-Index"].partition("/")[0]))
+        return response
+
+    async with two_agents(settings) as (ann, bob):
+        await asyncio.gather(ann.locks(), bob.locks())
+        monkeypatch.setattr(HttpClient, "send", record)
+        for call, most in ((ann.lock, 10), (bob.lock, 0), (ann.unlock, 10), (bob.lock, 10)):
+            entries.clear()
+            result = await call(paths=[f"src/f{number}.py" for number in range(200)])
+            assert len(entries) <= most
+        assert result["acquired"]
+
+
+@in_loop
+async def test_one_of_two_calls_that_each_got_a_part_gets_everything(settings, monkeypatch):
+    monkeypatch.setattr(locks, "RACE_SECONDS", HANG_SECONDS)
+    acquire, parts = locks._acquire, {"ann": "ab", "bob": "cd"}
+    granted, split = [], asyncio.Event()
+
+    async def interleave(agent, run, key, targets, *rest):
+        if targets[key]["resource"] not in parts[agent.name]:
+            await split.wait()
+        await acquire(agent, run, key, targets, *rest)
+        granted.append(key)
+        if len(granted) == 4:
+            split.set()
+
+    monkeypatch.setattr(locks, "_acquire", interleave)
+    monkeypatch.setattr(locks, "list_claims", lambda *_: asyncio.sleep(0, []))  # both have looked before either acts
+    async with two_agents(settings) as (ann, bob):
+        results = await asyncio.gather(ann.lock(resources=list("abcd")), bob.lock(resources=list("abcd")))
+        assert [result["acquired"] for result in results] == [True, False]
+        assert [one["holder"] for one in (await bob.locks())["locks"]] == ["ann"] * 4

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from runstate import ConfigError, ValidationError
-from runstate.mcp.paths import Resolver, overlaps, repository_name, split_key
+from runstate.mcp.paths import KeyIndex, Resolver, repository_name, split_key
 from tests.sdk.mcp.support import git, repository
 
 
@@ -60,7 +60,14 @@ def test_a_relative_path_needs_a_repository_or_a_root(tmp_path, monkeypatch):
     assert key(None, tmp_path / "src/x.py") == key(tmp_path)
 
 
+def overlaps(first, second):
+    found = KeyIndex([first]).overlapping(second)
+    assert bool(found) == bool(KeyIndex([second]).overlapping(first))
+    return found == {first}
+
+
 def test_only_a_directory_overlaps_other_paths():
+    assert overlaps("resource:db", "resource:db")
     assert overlaps("file:r//src", "file:r//src/x.py")
     assert overlaps("file:r//src/x.py", "file:r//")
     assert not overlaps("file:r//src", "file:r//src2/x.py")
