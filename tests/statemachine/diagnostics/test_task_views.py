@@ -3,6 +3,7 @@
 import pytest
 
 from runstate_statemachine.diagnostics import awaited
+from runstate_statemachine.diagnostics.tasks import queries
 from runstate_statemachine.diagnostics.tasks.family import ANCESTORS_MAX
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.store.pagination import encode_cursor
@@ -257,3 +258,25 @@ def test_search_finds_unfinished_jobs_by_a_part_of_their_label_or_key(family):
     found = [park(family, "a", label="Review of MÜLLER"), family.start("müller-7", label="Invoice")]
     family.start("other")
     assert listed(family, search="Müller") == found
+
+
+def test_a_read_of_many_tasks_equals_their_single_reads(family, monkeypatch):
+    waiting, failed = park(family, "waiting"), family.start("failed", input="page")
+    family.do("messages.nack", retry=False, traceback="in parse", **family.deliveries[failed])
+    ids = f"{failed},tsk_gone,,{waiting}"
+    expected = [family.read(failed).body, family.read(waiting).body]
+    assert (expected[0]["input"], expected[0]["traceback"]) == ("page", "in parse")
+    assert [page["tasks"] for page in pages(family, "tasks.list", ids=ids)] == [expected]
+    monkeypatch.setattr(queries, "PAGE_BYTES_MAX", 1)
+    assert [page["tasks"] for page in pages(family, "tasks.list", ids=ids)] == [expected[:1], expected[1:]]
+
+
+def test_a_read_of_many_tasks_omits_those_of_another_space(family, lead):
+    other = family.driver.new_space("other")
+    actor = family.driver.key("reader", "read", space=other)
+    assert family.driver.ask("tasks.list", space=other, actor=actor, ids=lead)["tasks"] == []
+
+
+@pytest.mark.parametrize("fields", [{"state": "FAILED"}, {"cursor": encode_cursor("a")}, {"cursor": encode_cursor(-1)}])
+def test_a_read_of_many_tasks_refuses_filters_and_foreign_cursors(family, lead, fields):
+    assert family.driver.ask("tasks.list", ids=lead, **fields).code == "VALIDATION_FAILED"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import Counter
+from collections.abc import AsyncIterator
 from typing import Any
 
 from runstate._session.session import Space
@@ -12,22 +12,29 @@ from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.verbs.jobs import Locate, Task
 
-PAGE_SIZE = 50  # also the number of concurrent reads
+PAGE_SIZE = 128  # the IDs of a page must fit one URL
 
 logger = logging.getLogger("runstate")
 
 
 async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Task]:
     """Return the failed tasks that have not been retried, with their inputs and tracebacks."""
-    query = {**await _filter(locate, tag), "limit": PAGE_SIZE}
     tasks: list[Task] = []
+    async for failed in _pages(space, "/failed-tasks", {**await _filter(locate, tag), "limit": PAGE_SIZE}):
+        async for page in _pages(space, "/tasks", {"ids": ",".join(row["id"] for row in failed)}):
+            tasks += page
+    return tasks
+
+
+async def _pages(space: Space, path: str, query: dict[str, Any]) -> AsyncIterator[list[Task]]:
+    """Yield the pages of a list of tasks, except empty ones."""
     while True:
-        page = (await space.request("GET", "/failed-tasks", query=query)).body
-        replies = await asyncio.gather(*[space.request("GET", f"/tasks/{row['id']}") for row in page["tasks"]])
-        tasks += [reply.body for reply in replies]
+        page = (await space.request("GET", path, query=query)).body
+        if page["tasks"]:
+            yield page["tasks"]
         if page["nextCursor"] is None:
-            return tasks
-        query["cursor"] = page["nextCursor"]
+            return
+        query = query | {"cursor": page["nextCursor"]}
 
 
 async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_agents: bool | None) -> int:

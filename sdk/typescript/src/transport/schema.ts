@@ -3199,6 +3199,7 @@ export interface components {
                     parentId?: string;
                     waitsFor?: "message";
                     search?: string;
+                    ids?: string;
                 };
                 response: components["schemas"]["Tasks"];
             };

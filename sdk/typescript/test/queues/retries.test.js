@@ -241,6 +241,16 @@ describe('a failed job', () => {
     assert.deepEqual(await pages.failed(), []);
   });
 
+  it('is listed with 100 others in two reads', async (t) => {
+    const { pages, proxied } = await crawler(t);
+    const inputs = range(101).map((index) => ({ page: 2 * index + 1 }));
+    await pages.gather(inputs, { returnExceptions: true });
+    const { proxy, client } = await proxied();
+    const failed = await client.queue('pages').failed();
+    assert.equal(failed.filter(({ input, traceback }) => input.page && /parsePage/.test(traceback)).length, 101);
+    assert.equal(proxy.requests.filter(({ path }) => path.includes('tasks')).length, 2);
+  });
+
   it('differs from a rejected result in an aligned gather', async (t) => {
     const { pages } = await crawler(t);
     const inputs = [0, 2, 0].map((page) => ({ page }));

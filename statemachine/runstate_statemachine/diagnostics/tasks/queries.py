@@ -45,9 +45,10 @@ from runstate_statemachine.schema.types import (
     Limit,
     Request,
     Response,
+    Text,
     WaitMs,
 )
-from runstate_statemachine.store.pagination import page
+from runstate_statemachine.store.pagination import PAGE_BYTES_MAX, decode_cursor, encode_cursor, page
 from runstate_statemachine.store.tables import Ordered, Topic
 
 MERGED_RUNS_MAX = 1_000
@@ -71,6 +72,7 @@ class ListTasks(Request, frozen=True):
     parent_id: Id | None = None
     waits_for: Literal["message"] | None = None
     search: Key | None = None
+    ids: Text | None = None
 
 
 class Tasks(Response, frozen=True):
@@ -99,10 +101,14 @@ def get(view: View, request: GetTask) -> TaskView:
     task = lifecycle.find_task(view, request.task_id)
     state = state_of(view, task)
     over = state in TASK_FINAL_STATES or (request.started and state == RUNNING)
-    shown = task_view(view, task, TaskView if over else TaskAwaited, detailed=True)
+    return _detailed_view(view, task, WaitReader(view), TaskView if over else TaskAwaited)
+
+
+def _detailed_view(view: View, task: Message, reader: WaitReader, into: type[TaskView] = TaskView) -> TaskView:
+    shown = task_view(view, task, into, detailed=True)
     if (waiter := progress.limiting_waiter(view, task)) is not None:
         shown = replace(shown, limited_by=summarize_resource(view, waiter.kind, waiter.line).name)
-    waits_for = WaitReader(view).waits_for(task)
+    waits_for = reader.waits_for(task)
     return shown if waits_for is UNSET else replace(shown, waits_for=waits_for)
 
 
@@ -116,7 +122,12 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
     `taskKey` selects the task that has this key in the run `scopeId` itself. `parentId` selects the newest
     generations of a task's children. `waitsFor=message` selects the tasks that wait for a message. `search` selects the
     unfinished tasks whose label or key contains a text, in any case.
+
+    `ids` is a comma-separated list of tasks, and takes no other parameter than `cursor`. The response has those that
+    exist, in that order, each with all the fields of `GET /tasks/{taskId}`.
     """
+    if request.ids is not None:
+        return _read_many(view, request.ids.split(","), request)
     mailbox_id = request.mailbox_id
     if request.task_key is not None and request.scope_id is None:
         raise ApiError(VALIDATION_FAILED, "taskKey: a key is unique only in its run; pass scopeId too")
@@ -168,6 +179,27 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
         is_full=reader.is_full,
     )
     return Tasks(found, cursor)
+
+
+def _read_many(view: View, ids: list[str], request: ListTasks) -> Tasks:
+    if request != ListTasks(ids=request.ids, cursor=request.cursor):
+        raise ApiError(VALIDATION_FAILED, "ids: cannot be combined with a filter, an order or a limit; remove those")
+    start = decode_cursor(request.cursor) or 0
+    if not isinstance(start, int) or not 0 <= start < len(ids):
+        raise ApiError(VALIDATION_FAILED, "cursor: does not belong to these ids; pass the previous page's nextCursor")
+    reader = WaitReader(view)
+    found: list[TaskView] = []
+    size = 0
+    for position in range(start, len(ids)):
+        if size >= PAGE_BYTES_MAX or reader.is_full():
+            return Tasks(found, encode_cursor(position))
+        try:
+            task = lifecycle.find_task(view, ids[position])
+        except ApiError:
+            continue
+        found.append(_detailed_view(view, task, reader))
+        size += MESSAGES.size(task)
+    return Tasks(found, None)
 
 
 def _source(

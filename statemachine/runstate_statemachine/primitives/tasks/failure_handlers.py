@@ -169,7 +169,7 @@ def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
     """List the failed tasks that have not been retried, in the order of their submission.
 
     Filter by run (`scopeId`, with its descendants), by queue (`mailboxId`) and by a `tag` of the run, given as
-    `name=value`. `GET /tasks/{taskId}` returns the input and the traceback of each. A page has fewer than `limit` tasks
+    `name=value`. `GET /tasks` with `ids` returns their inputs and tracebacks. A page has fewer than `limit` tasks
     if their inputs are large, or if few tasks match.
     """
     selected = _select(view, request)

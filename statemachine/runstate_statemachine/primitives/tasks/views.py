@@ -111,7 +111,7 @@ class TaskView(Response, frozen=True):
     `generation` is 1, and one higher for each retry. `retryOf` is the failed task that this one replaces, and
     `retriedAs` is the task that replaces this one.
     `traceback` is that of the last failed attempt, and `input` is that of an ended task that kept it. Only
-    `GET /tasks/{taskId}` returns these two.
+    reads by ID return these two.
     `startedAt` and `lastHolder` describe the current or last attempt. `ttlMs`, `useRun`, `partition` and `perPartition`
     are as submitted. `postponed` is true if the worker asked for the current delay. `lastEvent` is the latest
     application event.
@@ -120,8 +120,7 @@ class TaskView(Response, frozen=True):
     attempt. `steps` is present if the task has a history, and is the number of records that were appended to it.
     `parentId` is the first generation of the task whose handler sent this one.
     `waitsFor` is present while the task waits for a message or for other tasks. Only reads of `/tasks` return it.
-    `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only `GET /tasks/{taskId}`
-    returns it.
+    `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only reads by ID return it.
     `declinedBy` lists the builds that could not replay an unfinished task.
     `hookFor` is present in the job of a failure hook, and is the task that has ended. That task has a `hook` until the
     hook has succeeded or is given up.

@@ -10,6 +10,7 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, TaskFailedError
+from runstate._transport.retrying import Transport
 from runstate.verbs.queues import failed_jobs
 from tests.sdk.support.workers import serving
 
@@ -114,6 +115,22 @@ def test_failures_of_a_finished_gather_can_be_listed_and_retried(invert, broken,
     assert invert.retry_failed() == 3
     assert [results[index].job.result(BEFORE_EXPIRY_SECONDS) for index in (0, 7, 19)] == [0, -7, -19]
     assert (invert.failed(), invert.retry_failed()) == ([], 0)
+
+
+def test_listing_failures_takes_two_reads_for_more_than_100_jobs(invert, broken, monkeypatch):
+    broken.update(range(101))
+    invert.gather(range(101), return_exceptions=True)
+    reads, request = [], Transport.request
+
+    async def record(self, method, path, *arguments, **options):
+        if method == "GET" and "tasks" in path:
+            reads.append(path)
+        return await request(self, method, path, *arguments, **options)
+
+    monkeypatch.setattr(Transport, "request", record)
+    failed = invert.failed()
+    assert sorted(error.input for error in failed if "in invert" in error.traceback) == list(range(101))
+    assert len(reads) == 2
 
 
 def test_a_retried_job_reruns_only_its_failed_once_calls(client):

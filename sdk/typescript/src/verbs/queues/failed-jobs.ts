@@ -2,11 +2,14 @@
 
 import { type Abortable, checkOptions, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
+import type { Task } from '../../operations/tasks.js';
 import { retryWhileBusy } from '../../session/batch.js';
+import type { Space } from '../../session/space.js';
 import { type Address, jobError, TaskFailedError } from '../jobs.js';
 import type { Run } from '../runs.js';
 
-const PAGE_SIZE = 32; // also the number of concurrent reads
+const PAGE_SIZE = 128; // the IDs of a page must fit one URL
+const PAYLOAD_READS = 32; // concurrent reads from the payload store
 
 export interface FailedOptions extends Abortable {
   /** Selects the jobs whose run has or inherits this tag, such as `'customer=acme'`. */
@@ -42,6 +45,18 @@ async function select(
   return { scopeId, mailboxId, tag };
 }
 
+/** Returns those of the tasks that exist, with their inputs and tracebacks. */
+async function readTasks(space: Space, ids: string[], signal: AbortSignal | undefined): Promise<Task[]> {
+  const tasks: Task[] = [];
+  let cursor: string | undefined;
+  do {
+    const page = await space.call('GET /tasks', { query: { ids: ids.join(','), cursor }, signal });
+    tasks.push(...page.tasks);
+    cursor = page.nextCursor ?? undefined;
+  } while (cursor !== undefined);
+  return tasks;
+}
+
 export async function listFailed(queue: Source, options: FailedOptions): Promise<TaskFailedError[]> {
   const space = queue.run.space.pin();
   const selection = await select(queue, checkOptions(options, ['tag', 'signal'], 'failed'), 'failed');
@@ -51,8 +66,11 @@ export async function listFailed(queue: Source, options: FailedOptions): Promise
   do {
     const query = { ...selection, limit: PAGE_SIZE, cursor };
     const page = await space.call('GET /failed-tasks', { query, signal });
-    const reads = page.tasks.map(({ id }) => space.call('GET /tasks/{taskId}', { params: { taskId: id }, signal }));
-    errors.push(...(await Promise.all(reads.map(async (read) => jobError(space, await read, signal)))));
+    const ids = page.tasks.map(({ id }) => id);
+    const tasks = ids.length > 0 ? await readTasks(space, ids, signal) : [];
+    while (tasks.length > 0) {
+      errors.push(...(await Promise.all(tasks.splice(0, PAYLOAD_READS).map((task) => jobError(space, task, signal)))));
+    }
     cursor = page.nextCursor ?? undefined;
   } while (cursor !== undefined);
   return errors.filter((error) => error instanceof TaskFailedError);
