@@ -142,13 +142,10 @@ def test_a_later_failure_leaves_the_question_of_a_cancelled_step_withdrawn(scene
         with suppress(LookupError):
             await order()
         await scene.act("apology")
-        if scene.first_time("outage"):
-            raise ConnectionError("the shop is down")
-        return await runstate.areceive("ok")
+        raise ConnectionError("the shop is down")
 
     assert "the shop is down" in scene.run(program, attempts=1)
     scene.job.retry()
-    scene.pause()
     with pytest.raises(runstate.ConflictError) as refusal:
         questions[0].answer(True)
     assert refusal.value.details["reason"] == "withdrawn"
