@@ -190,6 +190,11 @@ PAST_FAULTS = {
         "agent(parallel(run(flaky_effect(), is_keyless=True), run(once(), stream(), is_keyless=True)))",
         "--mode threads --incident cancel-any@10",
     ),
+    "final_error_keeps_a_passing_one": (
+        "agent(parallel(step(flaky_effect()), saga(effect(), call(agent(raise_(outage='fatal'), effect()))), "
+        "is_group=True))",
+        "--mode typescript --style fan-outs",
+    ),
     "failure_lists_a_withdrawn_question_again": (
         "agent(catch(parallel(flaky_effect(), step(ask()), is_group=True)), raise_(outage='fatal'))",
         "--style fan-outs",

@@ -141,6 +141,25 @@ def test_a_stall_makes_an_error_final_for_only_one_attempt(scene):
     assert scene.run(program, attempts=3, **STUCK) == PAGES
 
 
+def test_a_passing_error_runs_again_although_a_later_one_is_final(scene):
+    site = Site(0, 1)
+
+    async def book():
+        await asyncio.sleep(0.05)
+        try:
+            await site.fetch(1)
+        except ConnectionError:
+            await site.fetch(2)  # the clean-up
+            if runstate.context().attempt == 1:
+                raise
+
+    async def program():
+        return raise_all(await asyncio.gather(site.fetch(0), book(), return_exceptions=True))
+
+    assert scene.run(program, attempts=3, **STUCK) == [0, None]
+    assert site.requests == Counter([0, 0, 1, 2])
+
+
 def test_an_error_that_one_permit_has_made_final_names_the_remedy(scene):
     site = Site(0)
 

@@ -88,6 +88,21 @@ describe('a passing error under a limiter', { concurrency: true }, () => {
     assert.deepEqual(await scene.run(program, { attempts: 3, ...STUCK }), PAGES);
   });
 
+  test('runs again although a later one is final', async (scene) => {
+    const site = makeSite(0, 1);
+    const book = async () => {
+      await site.fetch(3);
+      await site.fetch(1).catch(async (error) => {
+        await site.fetch(2); // the clean-up
+        if (context().attempt === 1) throw error;
+      });
+      return 'released';
+    };
+    const result = await scene.run(() => throwAll([site.fetch(0), book()]), { attempts: 3, ...STUCK });
+    assert.deepEqual(result, [0, 'released']);
+    assert.deepEqual(site.requests.toSorted(), [0, 0, 1, 2, 3]);
+  });
+
   test('names the remedy if one permit has made it final', async (scene) => {
     const site = makeSite(0);
     const error = await scene.run(() => throwFirst(limited(site.fetch, 1)), { attempts: 2 });

@@ -32,8 +32,11 @@ def find_causes(routine: Routine, error: BaseException) -> list[Record]:
 def doubt(routine: Routine, failures: list[Record]) -> None:
     """Note the failures that a routine has raised. Without branches, every later call depends on them."""
     store = routine.execution.store
-    numbers = sorted({each.number for each in failures} - store.history.listed_in(routine.number, "keeps"))
-    if numbers and routine.has_branches:
+    numbers = sorted({each.number for each in failures})
+    are_kept = store.history.listed_in(routine.number, "keeps").issuperset(numbers)
+    # Only the error that was raised last is withheld alone, so another one may have been kept without need.
+    is_final = are_kept and numbers[-1:] == store.history.raised_in(routine.number)[-1:]
+    if numbers and routine.has_branches and not is_final:
         store.append("note", routine.number, {"doubts": numbers})
     elif failures and routine.number == HANDLER:
         first = min(each.ends or each.number for each in failures)

@@ -112,9 +112,15 @@ class History:
         return sorted((each for each in self.records_in(routine) if each.number not in void), key=lambda r: r.place)
 
     def doubted_in(self, routine: int) -> list[Record]:
-        """Return the errors that a routine has raised, unless a replay has shown that a later call needs them."""
-        numbers = self.listed_in(routine, "doubts") - self.listed_in(routine, "keeps")
-        return [each for each in self.valid_in(routine) if each.number in numbers] if numbers else []
+        """Return the errors that a routine has raised, in that order, unless a stuck replay has kept them."""
+        ranks = {number: rank for rank, number in enumerate(self.raised_in(routine))}
+        numbers = ranks.keys() - self.listed_in(routine, "keeps")
+        errors = [each for each in self.valid_in(routine) if each.number in numbers] if numbers else []
+        return sorted(errors, key=lambda record: ranks[record.number])
+
+    def raised_in(self, routine: int) -> list[int]:
+        """Return the numbers of the errors that a routine with branches has raised, with the latest at the end."""
+        return [number for note in self.notes_in(routine, "doubts") for number in note.body["doubts"]]
 
     def last_start(self, routine: int) -> int:
         """Return the number of a routine's last step or wait, or 0."""

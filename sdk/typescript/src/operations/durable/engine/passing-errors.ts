@@ -26,8 +26,10 @@ export function findCauses(routine: Routine, error: unknown): HistoryRecord[] {
 export function doubt(routine: Routine, failures: readonly HistoryRecord[]): void {
   const { job, store } = routine.execution;
   const kept = store.history.listedIn(routine.number, 'keeps');
-  const doubts = failures.map(({ number }) => number).filter((number) => !kept.has(number));
-  if (doubts.length > 0 && routine.hasBranches) store.appendNote(routine.number, { doubts });
+  const doubts = failures.map(({ number }) => number);
+  // Only the error that was thrown last is withheld alone, so another one may have been kept without need.
+  const isFinal = kept.isSupersetOf(new Set(doubts)) && doubts.at(-1) === store.history.thrownIn(routine.number).at(-1);
+  if (doubts.length > 0 && routine.hasBranches && !isFinal) store.appendNote(routine.number, { doubts });
   else if (failures.length > 0 && routine.number === HANDLER) {
     const first = Math.min(...failures.map(({ ends, number }) => ends || number));
     const advice = repairAdvice(job.taskId!, first);

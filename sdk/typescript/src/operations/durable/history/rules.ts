@@ -168,11 +168,17 @@ export class History {
     return valid.sort((a, b) => placeOf(a) - placeOf(b));
   }
 
-  /** Returns the errors that a routine has thrown, unless a replay has shown that a later call needs them. */
+  /** Returns the errors that a routine has thrown, in that order, unless a stuck replay has kept them. */
   doubtedIn(routine: number): HistoryRecord[] {
-    const doubted = this.listedIn(routine, 'doubts');
+    const ranks = new Map(this.thrownIn(routine).map((number, rank) => [number, rank]));
     const kept = this.listedIn(routine, 'keeps');
-    return this.validIn(routine).filter(({ number }) => doubted.has(number) && !kept.has(number));
+    const errors = this.validIn(routine).filter(({ number }) => ranks.has(number) && !kept.has(number));
+    return errors.sort((one, other) => ranks.get(one.number)! - ranks.get(other.number)!);
+  }
+
+  /** Returns the numbers of the errors that a routine with branches has thrown, with the latest at the end. */
+  thrownIn(routine: number): number[] {
+    return this.notesIn(routine, 'doubts').flatMap(({ body }) => body.doubts as number[]);
   }
 
   /** Returns the number of a routine's last step or wait, or 0. */
