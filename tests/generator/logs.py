@@ -89,7 +89,8 @@ def _is_harmless(warning, trace, agent):
         slots = [node for branch in branches for node in walk_own(branch) if node["kind"] == "limited"]
         return any(not kinds_in(slot).isdisjoint({"delay", "sleep"}) for slot in slots)
     if "gets its results in another order than the first time" in warning:
-        return any(node.get("is_unordered") for node in branches)
+        has_equal_waits = any([each["kind"] for each in walk_own(node)].count("result") > 1 for node in branches)
+        return has_equal_waits or any(node.get("is_unordered") for node in branches)
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle
     if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either

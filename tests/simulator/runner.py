@@ -71,6 +71,7 @@ class Runner:
             CUSTOMERS: importlib.import_module("tests.simulator.customers").CustomersTrial,
         }
         patches.seed_hashes(each for name, each in sys.modules.items() if name.startswith("runstate_api."))
+        traceback.format_exception(Exception())  # which loads modules that each fork would otherwise load again
         gc.collect()
         gc.freeze()
 

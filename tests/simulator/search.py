@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from tests.generator.language.compositions import enumerate_failures_beside_waits, enumerate_programs
+from tests.generator.language.fan_outs import enumerate_failures_beside_work
 from tests.simulator.scenarios import BOOKING, INCIDENTS, Scenario, draw_scenario, draw_workload
 
 # With these bounds, the enumeration for all kinds of worker takes about an hour on two cores.
@@ -21,6 +22,7 @@ def search_enumerated(simulator, mode, stride=1):
 
     With a `stride` of N, run only every Nth of those repetitions, and every Nth of the larger programs.
     """
+    yield from simulator.run_all(Scenario(mode, text) for text in enumerate_failures_beside_work(mode))
     yield from simulator.run_all(Scenario(mode, text) for text in enumerate_failures_beside_waits(mode)[::stride])
     repetitions = []
     for size in range(1, SIZE_WITHOUT_INCIDENTS + 1):

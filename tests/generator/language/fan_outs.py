@@ -10,6 +10,7 @@ from tests.generator.language.compositions import ENDINGS, QUEUES, frame, pick, 
 from tests.generator.language.notation import read
 from tests.generator.language.rules import broken_rules
 
+LATER_STEP = "sequence(effect(takes=0.7), effect())"
 # Each choice, with its weight.
 AROUND = {
     "{}": 5,
@@ -26,7 +27,7 @@ OTHERS = {
     "model()": 1,
     "paid()": 1,
     "tool_stream()": 1,
-    "sequence(effect(takes=0.7), effect())": 4,
+    LATER_STEP: 4,
     "sequence(delay(varies=True), effect())": 1,
     "sequence(effect(), delay(varies=True), model())": 1,
     "step(sequence(model(), effect()))": 1,
@@ -69,6 +70,13 @@ def draw_fan_out(seed, mode):
         if not broken_rules(program, mode):
             program["queue"] = pick(rng, QUEUES)
             return vary_durations(rng, program)
+
+
+def enumerate_failures_beside_work(mode):
+    """Return the programs in which each failing branch meets each join, and another branch starts a later step."""
+    terms = (f"parallel({branch}, {LATER_STEP}{join})" for branch in FAILING for join in JOINS)
+    programs = (f"agent({term})" for term in terms)
+    return [program for program in programs if not broken_rules(read(program), mode)]
 
 
 def _draw_failing(rng):

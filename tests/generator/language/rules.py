@@ -65,6 +65,7 @@ def _broken_by(node, above, mode):
                 yield "Do not hold a slot across a wait, which may need it."
         case "parallel":
             yield from _broken_by_branches(node, inside, mode)
+            yield from _broken_by_late_branches(node, above, inside) if mode == "typescript" else ()
             yield from _broken_by_limiter(node, above, inside, mode) if node.get("permits") else ()
 
 
@@ -77,6 +78,17 @@ def _broken_by_branches(node, inside, mode):
     can_cancel = mode == "async" and node["is_group"] and inside & (ERRORS | JOB_WAITS)
     if can_cancel and any(each["kind"] == "clean-up" and each["when"] == "finally" for each in bare):
         yield "Clean up in plain code after a cancellation that a later attempt should not get."
+
+
+def _broken_by_late_branches(node, above, inside):
+    prompt = [branch for branch in node["children"] if not _begins_with_delay(branch)]
+    outlasts_errors = any(_runs_all(each, "typescript") or each["kind"] in CATCHING for each in [*above, node])
+    if len(prompt) < 2 and inside & (ERRORS | JOB_WAITS) and outlasts_errors:
+        yield "In TypeScript, let two calls of a fan-out overlap, or its error is final."
+
+
+def _begins_with_delay(node):
+    return node["kind"] == "delay" or (node["kind"] == "sequence" and _begins_with_delay(node["children"][0]))
 
 
 def _broken_by_limiter(node, above, inside, mode):
