@@ -117,7 +117,7 @@ def test_the_tarball_has_the_compiled_modules_and_nothing_else(tarball: Path) ->
         compiled |= {f"dist/{path.relative_to(source).with_suffix(suffix)}" for suffix in (".cjs", ".d.cts")}
     with tarfile.open(tarball) as archive:
         names = {name.removeprefix("package/") for name in archive.getnames()}
-    assert names == compiled | {"dist/index.cjs", "LICENSE", "README.md", "package.json"}
+    assert names == compiled | {"dist/index.cjs", "dist/runstate.js", "LICENSE", "README.md", "package.json"}
 
 
 def test_the_package_has_no_runtime_dependencies(project: Path) -> None:

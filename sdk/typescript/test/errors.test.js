@@ -43,6 +43,10 @@ test('names and stack traces survive minification', async () => {
   }
 });
 
+test('the bundle keeps the names of the exported classes', () => {
+  for (const name of ['Job', 'Meter', 'Runstate']) assert.equal(sdk[name].name, name);
+});
+
 test('an error carries its fields, and has a cause only if one is given', () => {
   const cause = new Error('socket closed');
   const fields = { code: 'CLAIM_HELD', status: 409, requestId: 'req_1', retryAfter: 1.1, details: { holder: 'a' } };
