@@ -3,8 +3,13 @@
 import { inspect, types } from 'node:util';
 import { ConfigError } from './errors.js';
 
-/** A point in time: a `Date`, or an RFC 3339 string with a UTC offset. */
-export type Moment = Date | string;
+/** An instance of a class of `Temporal`. Naming the class would fail to compile in a program whose `lib` lacks it. */
+export interface TemporalValue<Name extends string = string> {
+  readonly [Symbol.toStringTag]: `Temporal.${Name}`;
+}
+
+/** A point in time: a `Date`, a `Temporal.Instant` or `ZonedDateTime`, or an RFC 3339 string with a UTC offset. */
+export type Moment = Date | TemporalValue<'Instant' | 'ZonedDateTime'> | string;
 
 /** The option of every call that waits. */
 export interface Abortable {
@@ -14,14 +19,27 @@ export interface Abortable {
 
 export const NAME_CHARACTERS = 256;
 
+/**
+ * Returns whether a value has one of these classes of `Temporal`, or by default any. It may come from a polyfill.
+ * @internal
+ */
+export function isTemporal<Name extends Exclude<keyof typeof Temporal, 'Now'>>(
+  value: unknown,
+  ...names: Name[]
+): value is InstanceType<(typeof Temporal)[Name]> {
+  const name = /^\[object Temporal\.(\w+)/.exec(Object.prototype.toString.call(value))?.[1];
+  return name !== undefined && (names.length === 0 || names.includes(name as Name));
+}
+
 /** Formats a value for an error message. */
 export function show(value: unknown): string {
+  if (isTemporal(value)) return `${value[Symbol.toStringTag]} ${value.toString()}`;
   return inspect(value, { depth: 1, breakLength: Infinity }).slice(0, 80);
 }
 
 /** A bare date, collection or signal has no properties to reject, so it would pass for an object without options. */
 function isOptionsObject(value: unknown): boolean {
-  if (typeof value !== 'object' || value === null) return false;
+  if (typeof value !== 'object' || value === null || isTemporal(value)) return false;
   return !(Symbol.iterator in value || types.isDate(value) || types.isPromise(value) || value instanceof AbortSignal);
 }
 
@@ -80,11 +98,14 @@ export function checkMs(value: unknown, what: string): number {
   return value;
 }
 
-/** Formats a `Date` as RFC 3339. A string is left for the server to validate. */
+/** Formats a point in time as RFC 3339. A string is left for the server to validate. */
 export function timestamp(moment: Moment | undefined, what: string): string | undefined {
   if (moment === undefined || typeof moment === 'string') return moment;
+  if (isTemporal(moment, 'Instant', 'ZonedDateTime')) return new Date(moment.epochMilliseconds).toISOString();
   if (!types.isDate(moment) || Number.isNaN(moment.getTime())) {
-    throw new ConfigError(`${what}: must be a valid Date or an RFC 3339 string, not ${show(moment)}`);
+    throw new ConfigError(
+      `${what}: must be a valid Date, a Temporal.Instant or ZonedDateTime, or an RFC 3339 string, not ${show(moment)}`,
+    );
   }
   return moment.toISOString();
 }

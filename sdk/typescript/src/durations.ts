@@ -1,13 +1,13 @@
 /** Converts durations, timeouts and quota windows. The text forms are those of the Python SDK. */
 
-import { show } from './arguments.js';
+import { isTemporal, show, type TemporalValue } from './arguments.js';
 import { ConfigError } from './errors.js';
 
-/** A number of seconds, or a string such as `'500ms'`, `'30s'`, `'minute'`, `'10 minutes'` or `'1h30m'`. */
-export type Duration = number | string;
+/** A number of seconds, a `Temporal.Duration`, or a string such as `'500ms'`, `'30s'`, `'minute'`, `'10 minutes'` or `'1h30m'`. */
+export type Duration = number | string | TemporalValue<'Duration'>;
 
 /** A quota's window: a duration in whole seconds of up to a day. */
-export type Per = 'second' | 'minute' | 'hour' | 'day' | number | (string & {});
+export type Per = 'second' | 'minute' | 'hour' | 'day' | Exclude<Duration, string> | (string & {});
 
 const NUMBER = String.raw`\d+(?:\.\d+)?`;
 const TERM = String.raw`(${NUMBER})\s*([A-Za-z]+)`;
@@ -32,10 +32,15 @@ const hinted = new Set<string>();
 
 /** Converts a duration to milliseconds. */
 export function durationMs(value: Duration, what: string): number {
-  const ms = typeof value === 'string' ? textMs(value, what) : typeof value === 'number' ? value * 1000 : NaN;
+  const ms =
+    typeof value === 'string'
+      ? textMs(value, what)
+      : typeof value === 'number'
+        ? value * 1000
+        : temporalMs(value, what);
   if (!Number.isFinite(ms) || ms < 0) {
     throw new ConfigError(
-      `${what}: ${show(value)} is not a duration; use a number of seconds, or a string such as '30s', 'minute', ` +
+      `${what}: ${show(value)} is not a duration; use a number of seconds, a Temporal.Duration, or a string such as '30s', 'minute', ` +
         "'10 minutes' or '1h30m'. The units are w, d, h, m, s and ms, largest first.",
     );
   }
@@ -53,12 +58,21 @@ function textMs(value: string, what: string): number {
   if (terms.some(([, , unit]) => unit === 'M')) {
     throw new ConfigError(`${what}: ${show(value)} is ambiguous, because 'M' can mean months; write 'm' for minutes`);
   }
-  if (CALENDAR_UNIT.test(text)) {
-    throw new ConfigError(`${what}: ${show(value)} is ambiguous, because months and years vary in length; use days`);
-  }
+  if (CALENDAR_UNIT.test(text)) throw calendarError(value, what);
   const sizes = terms.map(([, , unit]) => UNIT_MS.get(unit!.toLowerCase()) ?? 0);
   if (sizes.length === 0 || !sizes.every((size, index) => size > (sizes[index + 1] ?? 0))) return NaN;
   return terms.reduce((sum, [, number], index) => sum + Number(number) * sizes[index]!, 0);
+}
+
+/** Returns `NaN` if the value is no `Temporal.Duration`. A day has 24 hours, as in the text forms. */
+function temporalMs(value: unknown, what: string): number {
+  if (!isTemporal(value, 'Duration')) return NaN;
+  if (value.years !== 0 || value.months !== 0) throw calendarError(value, what);
+  return value.with({ weeks: 0, days: value.weeks * 7 + value.days }).total('milliseconds');
+}
+
+function calendarError(value: Duration, what: string): ConfigError {
+  return new ConfigError(`${what}: ${show(value)} is ambiguous, because months and years vary in length; use days`);
 }
 
 /** Most Node APIs take milliseconds. Whole thousands are rarely meant as seconds, unless they are the hours of a day. */

@@ -9,6 +9,7 @@ import { durationMs, timeoutMs, windowSeconds } from '../dist/durations.js';
 import { NotJson, parse, stringify } from '../dist/json.js';
 import { canonicalJson, checkKey, hashArguments } from '../dist/keys.js';
 import { formatAmount, parseAmount } from '../dist/money.js';
+import { parseBackoff } from '../dist/verbs/queues/retries.js';
 import { cases } from './support/fixtures.js';
 
 const configError = (message) => ({ name: 'ConfigError', message });
@@ -172,8 +173,15 @@ describe('arguments', () => {
     }
   });
 
+  test('a Temporal.Duration is a duration, also as a backoff', () => {
+    const duration = (text) => Temporal.Duration.from(text);
+    assert.equal(durationMs(duration('P1W2DT3H0.0045S'), 'lease'), durationMs('1w2d3h4.5ms', 'lease'));
+    assert.equal(parseBackoff(duration('PT0S'))(1), 0);
+    assert.throws(() => durationMs(duration('-PT5M'), 'lease'), configError(/Temporal.Duration -PT5M is not a/));
+  });
+
   test('months and years are ambiguous', () => {
-    for (const duration of cases('durations', 'ambiguous')) {
+    for (const duration of [...cases('durations', 'ambiguous'), new Temporal.Duration(0, 1)]) {
       assert.throws(() => durationMs(duration, 'lease'), configError(/^lease: .* is ambiguous/));
     }
   });
@@ -205,9 +213,12 @@ describe('arguments', () => {
     );
   });
 
-  test('a moment is a valid Date or a string', () => {
-    assert.equal(timestamp(new Date(Date.UTC(2030, 0, 2)), 'deadline'), '2030-01-02T00:00:00.000Z');
-    for (const moment of [new Date(NaN), Date.now(), null]) {
+  test('a moment is a valid Date, an exact time of Temporal, or a string', () => {
+    const zoned = Temporal.ZonedDateTime.from('2030-01-02T01:00[Europe/Berlin]');
+    for (const moment of [new Date(Date.UTC(2030, 0, 2)), zoned, zoned.toInstant()]) {
+      assert.equal(timestamp(moment, 'deadline'), '2030-01-02T00:00:00.000Z');
+    }
+    for (const moment of [new Date(NaN), Date.now(), null, zoned.toPlainDateTime()]) {
       assert.throws(() => timestamp(moment, 'deadline'), configError(/^deadline: must be a valid Date/));
     }
   });
@@ -222,7 +233,8 @@ describe('arguments', () => {
     const check = (options) => () => checkOptions(options, ['deadline', 'signal'], 'run');
     assert.throws(check({ deadLine: '2h' }), configError(/unknown option 'deadLine'; use one of deadline, signal/));
     assert.throws(check({ signal: new AbortController() }), configError(/such as controller.signal/));
-    for (const bare of ['2h', null, [], new Date(), new Set(['a']), AbortSignal.abort(), Promise.resolve({})]) {
+    const objects = [[], new Date(), new Temporal.Duration(), new Set(['a']), AbortSignal.abort(), Promise.resolve({})];
+    for (const bare of ['2h', null, ...objects]) {
       assert.throws(check(bare), configError(/^run: expected an object/));
     }
   });

@@ -1,6 +1,6 @@
 /** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
 
-import { checkOptions, show } from '../../arguments.js';
+import { checkOptions, isTemporal, show } from '../../arguments.js';
 import { delayMs, type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
 import { uniform } from '../../runtime/clock.js';
@@ -49,7 +49,7 @@ export class RetryPolicy {
 
 /** Returns a function that gives the delay after a failed attempt, in milliseconds. */
 export function parseBackoff(given: Backoff | Duration): (attempt: number) => number {
-  const backoff = typeof given === 'object' ? given : { initial: given };
+  const backoff = (typeof given === 'object' && !isTemporal(given) ? given : { initial: given }) as Backoff;
   const {
     initial = 1,
     factor = 2,
