@@ -25,7 +25,7 @@ def test_the_type_tests_compile_and_their_exports_can_be_declared(tmp_path: Path
         "declaration": True,
         "skipLibCheck": True,
         "target": "ES2022",
-        "lib": ["ES2022", "ESNext.Disposable"],
+        "lib": ["ES2022", "ESNext.Disposable", "ESNext.Temporal"],
         "module": "nodenext",
         "types": ["node"],
         "typeRoots": [str(PACKAGE / "node_modules" / "@types")],

@@ -236,9 +236,9 @@ export class Runstate implements AsyncDisposable {
    *
    * Unlike `once`, a step is no cache: two equal calls run twice. Outside a durable job, it is a plain call.
    *
-   * The arguments and the result must be JSON. An error is recorded with its name, message, cause and JSON properties,
-   * and keeps its class if that is built in, the SDK's or listed in `errors`. The caller gets the recorded form the first
-   * time too.
+   * The arguments must be JSON, unless there is a `key`. The result can also have built-in types such as `Date`, `Map`
+   * and `Buffer`. An error is recorded with its name, message, cause and JSON properties, and keeps its class if that is
+   * built in, the SDK's or listed in `errors`. The caller gets the recorded form the first time too.
    *
    * A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency key.
    * It has at most 39 characters.

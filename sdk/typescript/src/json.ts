@@ -14,6 +14,8 @@ export interface Dialect {
   number(value: number): string;
   bigint(value: bigint): string;
   allowsLoneSurrogates: boolean;
+  /** Returns what to write in place of a value. It sees each value before its members, including `undefined` ones. */
+  replace?: (value: unknown) => unknown;
 }
 
 export const WIRE: Dialect = {
@@ -60,12 +62,13 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
   function writeObject(object: object): string {
     if (Array.isArray(object)) return `[${Array.from(object, (item, index) => writeAt(index, item)).join(',')}]`;
     if (!isPlainObject(object)) reject(`an instance of ${object.constructor?.name || 'a class'}`);
-    const entries = Object.entries(object).filter(([, item]) => item !== undefined);
+    const entries = Object.entries(object).filter(([, item]) => item !== undefined || dialect.replace);
     if (dialect.sortKeys) entries.sort(([a], [b]) => (a < b ? -1 : 1));
     return `{${entries.map(([name, item]) => `${writeString(name)}:${writeAt(name, item)}`).join(',')}}`;
   }
 
-  function write(item: unknown): string {
+  function write(given: unknown): string {
+    const item = dialect.replace ? dialect.replace(given) : given;
     switch (typeof item) {
       case 'string':
         return writeString(item);
@@ -77,8 +80,8 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
         return String(item);
       case 'object': {
         if (item === null) return 'null';
-        if (parents.includes(item)) reject('a circular reference');
-        if (parents.push(item) > NESTING_MAX) reject(`nested over ${NESTING_MAX} levels deep`);
+        if (parents.includes(given)) reject('a circular reference');
+        if (parents.push(given) > NESTING_MAX) reject(`nested over ${NESTING_MAX} levels deep`);
         const text = writeObject(item);
         parents.pop();
         return text;

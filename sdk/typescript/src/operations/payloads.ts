@@ -8,6 +8,7 @@
  * the store too, and all other small messages are sent as they are.
  */
 
+import type { TemporalValue } from '../arguments.js';
 import { ConfigError, ResultTooLargeError } from '../errors.js';
 import { isPlainObject, NotJson, parse, stringify } from '../json.js';
 import { describeError } from '../runtime/log.js';
@@ -47,6 +48,8 @@ export interface NotStorable {
 
 type NotJsonObject =
   | Date
+  | URL
+  | TemporalValue
   | RegExp
   | ReadonlyMap<unknown, unknown>
   | ReadonlySet<unknown>

@@ -35,7 +35,7 @@ describe('a step that changes its arguments', { concurrency: true }, () => {
   });
 
   it('has any other change named', () => {
-    assert.equal(replayed({}, (order) => (order.due = new Date())).lost, 'arguments[0]["due"]');
+    assert.equal(replayed({}, (order) => (order.due = new Set())).lost, 'arguments[0]["due"]');
     assert.equal(replayed([1, 2], (numbers) => (numbers[0] = undefined)).lost, 'arguments[0][0]');
   });
 
@@ -52,11 +52,22 @@ describe('a step that changes its arguments', { concurrency: true }, () => {
     assert.deepEqual(s.effects, ['fill', 'paper,toner']);
   });
 
-  const pay = step((order) => void (order.paidAt = new Date()), { name: 'pay' });
+  test('keeps the types of the new values', async (s) => {
+    const payment = { cents: 5n, paidAt: new Date(0) };
+    const pay = step((order) => void Object.assign(order, payment), { name: 'pay' });
+    const program = async () => {
+      const order = {};
+      await pay(order);
+      return order;
+    };
+    assert.deepEqual(await s.runTwice(program), payment);
+  });
+
+  const pay = step((order) => void (order.receipts = new Map()), { name: 'pay' });
 
   test('fails the job at once if a replay would lose one', async (s) => {
     const program = () => pay({}).then(() => s.act('ship'));
-    assert.match(await s.run(program), /arguments\[0]\["paidAt"] has changed while step 'pay' ran/);
+    assert.match(await s.run(program), /arguments\[0]\["receipts"] has changed while step 'pay' ran/);
     assert.deepEqual([(await s.job.status()).attempt, s.effects], [1, []]);
   });
 
@@ -79,13 +90,13 @@ describe('a step that changes its arguments', { concurrency: true }, () => {
       });
       const branch = async ({ resolve }, at) => {
         await count(order, at);
-        order.changedAt = new Date(at);
+        order.last = new Set([at]);
         order.lines.push(at);
         resolve();
       };
       await Promise.all(ends.map(branch));
       return order;
     };
-    assert.deepEqual(await s.runTwice(program), { steps: 3, lines: [0, 1, 2], changedAt: new Date(2) });
+    assert.deepEqual(await s.runTwice(program), { steps: 3, lines: [0, 1, 2], last: new Set([2]) });
   });
 });

@@ -127,12 +127,12 @@ describe('a fake job', () => {
     }
   });
 
-  it('restores a result from JSON, and fails a step that a real job cannot record', async () => {
+  it('restores a result from its record, and fails a step that a real job cannot record', async () => {
     const returning = (value) => step(() => value, { name: 'pay' })();
     await testing.job({}, async () => {
-      assert.deepEqual(await returning({ id: 2n ** 63n, note: undefined }), { id: 2n ** 63n });
+      assert.deepEqual(await returning({ id: 5n, at: new Date(0) }), { id: 5n, at: new Date(0) });
       assert.equal(await returning(undefined), undefined);
-      await assert.rejects(returning(new Map()), { name: 'NonRetryableError', message: /cannot be recorded/ });
+      await assert.rejects(returning(new WeakMap()), { name: 'NonRetryableError', message: /cannot be recorded/ });
       await assert.rejects(keyOf(Symbol()), { name: 'NonRetryableError', message: /step 'keyOf'/ });
     });
   });

@@ -48,7 +48,7 @@ describe('a step', () => {
     const keys = [];
     const refund = step((order) => (keys.push(context().key), { order, note: undefined }), { name: 'refund' });
     const seen = await scene.runTwice(async () => [await refund(2n ** 63n), await refund(2n ** 63n)]);
-    assert.deepEqual(seen, [{ order: 2n ** 63n }, { order: 2n ** 63n }]);
+    assert.deepEqual(seen, Array(2).fill({ order: 2n ** 63n, note: undefined }));
     assert.deepEqual([keys.length, new Set(keys).size], [2, 2]);
   });
 
@@ -108,7 +108,13 @@ describe('a step', () => {
   });
 
   for (const [what, argument, result, message, runs] of [
-    ['a result that is not JSON', 1, () => new Date(), /has run, but its result cannot be recorded: result is an/, 1],
+    [
+      'a result of another class',
+      1,
+      () => new WeakMap(),
+      /has run, but its result cannot be recorded: result is an/,
+      1,
+    ],
     ['too large a result', 1, () => randomBytes(13 << 20).toString('base64'), /history is full/, 1],
     ['an argument that is not JSON', new Date(), () => 1, /step 'tool': failed to compute a key/, 0],
   ]) {

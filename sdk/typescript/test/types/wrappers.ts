@@ -117,6 +117,23 @@ typeOf(await resultOf<Json>()).is<Json>();
 typeOf(await resultOf<Record<string, unknown>>()).is<Record<string, unknown>>();
 typeOf(await once(() => JSON.parse('1'), { name: 'untyped' })()).is<ReturnType<typeof JSON.parse>>();
 
+// A step keeps the built-in types.
+const stepResult = <T>() => runstate.step(() => stored<T>(), { name: 'stored' })();
+interface Row {
+  id: bigint;
+  at: Date | undefined;
+  files: ReadonlyMap<URL, Buffer[]>;
+  tags: Set<string>;
+  vector: Float32Array;
+  checks: PromiseSettledResult<Error>[];
+  tree: Tree;
+}
+typeOf(await stepResult<Row | undefined>()).is<Row | undefined>();
+typeOf(await stepResult<Json>()).is<Json>();
+typeOf(await stepResult<unknown>()).is<unknown>();
+typeOf(runstate.step(async () => {}, { name: 'migrate' })()).is<Promise<void>>();
+typeOf((await stepResult<Map<string, { save(): void }>>()).get('a')!.save).is<NotStorable>();
+
 // Options may be undefined.
 once(lookUp, { name: 'research', key: undefined, attempts: undefined, lease: undefined, signal: undefined });
 limit('search', lookUp, { max: undefined, per: undefined, units: undefined, timeout: undefined });
@@ -140,3 +157,11 @@ budget('llm', lookUp, { reserve: 1, cost: (report) => report });
 export const keyed = limit('tokens', lookUp, { key: (company) => company, cost: (report) => report.usd });
 // @ts-expect-error: a key that may be missing would select the shared limit
 slots('browser', lookUp, { key: (_, depth) => depth });
+
+// Temporal's types are durations, times and results of steps.
+limit('search', lookUp, { per: stored<Temporal.Duration>(), timeout: stored<Temporal.Duration>() });
+void runstate.sleep('launch', { until: stored<Temporal.Instant | Temporal.ZonedDateTime>() });
+typeOf(await stepResult<{ due: Temporal.PlainDate }>()).is<{ due: Temporal.PlainDate }>();
+typeOf((await resultOf<{ due: Temporal.PlainDate }>()).due).is<NotStorable>();
+// @ts-expect-error: it has no time zone
+void runstate.sleep('launch', { until: stored<Temporal.PlainDateTime>() });

@@ -15,8 +15,9 @@ import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
 import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
 import { regions } from './state/regions.js';
 import { type Execution, type NotedCall, Routine } from './state/routines.js';
-import type { CallMatch, HistoryRecord } from './history/rules.js';
+import type { Body, CallMatch, HistoryRecord } from './history/rules.js';
 import type { Traits } from './history/ties.js';
+import { recordValue, restoreValue } from './history/values.js';
 import { keyFields, stepKey } from './state/step-keys.js';
 import { startFields } from './state/step-names.js';
 import { belongsInStore, storeResult } from './engine/stored-values.js';
@@ -74,8 +75,7 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const lost = isReplayed ? step.changes?.restore(body, routine.restored) : certain;
   if (lost !== undefined) throw routine.interrupt(refuseChange(step.name, lost));
   if (!failed) {
-    const data = body.stored ? store.storedValue(body.stored) : parse(body.value as string);
-    let result = body.isUndefined ? undefined : data;
+    let result = resultOf(step, body, body.stored && store.storedValue(body.stored));
     if (step.afterImport && store.imported.has(number)) {
       // It counts as running, or a wait in another branch would cut this one off at every wake.
       result = await regions.getStore()!.track(Promise.resolve(step.afterImport(result)));
@@ -161,7 +161,12 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   if ((isCutShort(inner, region) && !isFailure) || execution.job.signal.aborted) throw routine.interrupt();
   if (outcome.status === 'fulfilled') {
     throwIfCutShortByCap(inner);
-    let body = resultBody(routine, step, outcome.value);
+    let body: Body;
+    try {
+      body = resultBody(step, outcome.value, execution.secrets);
+    } catch (refusal) {
+      throw routine.interrupt(refusal);
+    }
     if (belongsInStore(execution, body)) body = await storeResult(routine, step.name, body);
     if (step.refer && !execution.store.hasRoomFor(body)) body = { value: toJson(step.refer()), isReference: true };
     const record = await routine.append(fields, { ...body, ...describeChanges(execution, step) });
@@ -204,21 +209,27 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   return tryStep(routine, step, start, tries + 1);
 }
 
-function describeChanges({ store }: Execution, step: Step): HistoryRecord['body'] {
+function describeChanges({ store }: Execution, step: Step): Body {
   const { changes, lost } = step.changes?.describe() ?? {};
   return { ...(changes && { changes }), ...(lost && !store.origin.mayLoseChanges && { lost }) };
 }
 
-function resultBody(routine: Routine, { name }: Step, value: unknown): HistoryRecord['body'] {
+/** Returns the fields of an outcome that hold a step's result. Throws `NonRetryableError` if it cannot be recorded. */
+export function resultBody({ name, errors }: Step, value: unknown, secrets?: Iterable<string>): Body {
   try {
-    return { value: toJson(value ?? null), isUndefined: value === undefined || undefined };
+    return { ...recordValue(value ?? null, errors, secrets), isUndefined: value === undefined || undefined };
   } catch (cause) {
     const problem = cause instanceof NotJson ? cause.message : `reading it threw ${describeError(cause)}`;
-    const message =
+    throw new NonRetryableError(
       `step '${name}' has run, but its result cannot be recorded: ${problem}. ` +
-      'Return only plain objects, arrays, strings, finite numbers, bigints, booleans and null.';
-    throw routine.interrupt(new NonRetryableError(message));
+        'Return only plain objects, arrays, primitives and built-in types such as Date, Map and Buffer.',
+    );
   }
+}
+
+/** Returns the result in a `resultBody`. `data` is its JSON, if that is in the payload store. */
+export function resultOf({ errors }: Step, body: Body, data = parse(body.value as string)): unknown {
+  return body.isUndefined ? undefined : restoreValue(data, body.types, errors);
 }
 
 /** Returns whether a step with this identity would match a record if it started now. */

@@ -1,18 +1,18 @@
 /** A stand-in for a durable job, in which a unit test calls a tool without a cluster. */
 
 import { checkCount, checkName, checkOptions, checkWork, show } from '../../arguments.js';
-import { ConfigError, NonRetryableError, ValidationError } from '../../errors.js';
-import { isPlainObject, NotJson, parse } from '../../json.js';
+import { ConfigError, ValidationError } from '../../errors.js';
+import { isPlainObject, parse } from '../../json.js';
 import { hashArguments } from '../../keys.js';
 import { CallTracker } from '../../operations/call-tracking.js';
 import { classify } from '../../operations/consuming/verdicts.js';
 import { toJson } from '../../operations/durable/history/exceptions.js';
-import type { Step } from '../../operations/durable/flows.js';
+import { resultBody, resultOf, type Step } from '../../operations/durable/flows.js';
+import type { Body } from '../../operations/durable/history/rules.js';
 import { endsAttempt } from '../../operations/durable/tries.js';
 import type { JobMessage } from '../../operations/durable/history/store.js';
 import { copyJson } from '../../operations/payloads.js';
 import { callStorage } from '../../runtime/call-state.js';
-import { describeError } from '../../runtime/log.js';
 import { context, contexts, type RunContext } from '../context.js';
 import type { QuestionFields } from '../questions.js';
 import type { Failure } from '../queues/failures.js';
@@ -75,8 +75,10 @@ interface Execution {
   answer: (question: unknown, number: number) => unknown;
   version: number;
   startedAtMs: number;
-  /** The JSON text of each finished step and wait, by its key. A result of `undefined` has no text. */
-  outcomes: Map<string, string | undefined>;
+  /** The JSON text of each finished wait, by its key. */
+  outcomes: Map<string, string>;
+  /** The result of each finished step, by its key. */
+  results: Map<string, Body>;
 }
 
 const fakeRoutines = callStorage<FakeRoutine>();
@@ -97,6 +99,7 @@ export const testing: Testing = {
       version: checkCount(version, 'version'),
       startedAtMs: Date.now(),
       outcomes: new Map(),
+      results: new Map(),
     };
     const handler: RunContext = {
       run: { id: 'test-run', name: 'test', key: undefined, tags: {} },
@@ -175,21 +178,9 @@ class FakeRoutine {
   /** Returns a step's result in its recorded form, or throws the error of its last try. */
   async runStep(step: Step): Promise<unknown> {
     const key = this.#nextKey('step', step.identity);
-    const { outcomes } = this.execution;
-    if (!outcomes.has(key)) {
-      const value = await this.#tryStep(step, key);
-      try {
-        outcomes.set(key, value === undefined ? undefined : toJson(value));
-      } catch (cause) {
-        const problem = cause instanceof NotJson ? cause.message : `reading it threw ${describeError(cause)}`;
-        throw new NonRetryableError(
-          `step '${step.name}' has run, but its result cannot be recorded: ${problem}. ` +
-            'Return only plain objects, arrays, strings, finite numbers, bigints, booleans and null.',
-        );
-      }
-    }
-    const text = outcomes.get(key);
-    return text === undefined ? undefined : parse(text);
+    const { results } = this.execution;
+    if (!results.has(key)) results.set(key, resultBody(step, await this.#tryStep(step, key)));
+    return resultOf(step, results.get(key)!);
   }
 
   async #tryStep(step: Step, key: string): Promise<unknown> {

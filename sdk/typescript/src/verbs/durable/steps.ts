@@ -1,6 +1,6 @@
 /** What the handler of a durable job calls: `step`, `receive`, `receiveAny`, `jobVersion` and `jobStartedAt`. */
 
-import { checkCallback, checkFlag, checkName, checkOptions, show } from '../../arguments.js';
+import { checkCallback, checkFlag, checkName, checkOptions, show, type TemporalValue } from '../../arguments.js';
 import { delayMs, type Duration } from '../../durations.js';
 import { ConfigError, NonRetryableError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
@@ -14,7 +14,7 @@ import { defineStep } from '../../operations/durable/state/step-names.js';
 import type { JobMessage } from '../../operations/durable/history/store.js';
 import { runWait } from '../../operations/durable/waits.js';
 import { declareTool } from '../../operations/durable/warnings/tools.js';
-import type { Stored } from '../../operations/payloads.js';
+import type { NotStorable } from '../../operations/payloads.js';
 import { unstreamed } from '../../operations/streams/choices.js';
 import { describeError } from '../../runtime/log.js';
 import { contexts } from '../context.js';
@@ -54,8 +54,30 @@ export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]>
   stream?: boolean | undefined;
 }
 
-/** The type of a step's result after it was recorded. */
-export type StepResult<T> = T extends undefined ? T : Stored<T>;
+/** The built-in classes that a step's result can have, besides `Map` and `Set`. */
+type BuiltIn = Date | RegExp | URL | URLSearchParams | Headers | Error | ArrayBuffer | ArrayBufferView | TemporalValue;
+
+/** Arrays of any length have their own case, because mapping them would expand a recursive type forever. */
+type Restored<T> = 0 extends 1 & T
+  ? T
+  : T extends string | number | bigint | boolean | BuiltIn
+    ? T
+    : T extends symbol | Promise<unknown> | ((...args: never[]) => unknown)
+      ? NotStorable
+      : T extends ReadonlyMap<infer Key, infer Value>
+        ? Map<Restored<Key>, Restored<Value>>
+        : T extends ReadonlySet<infer Member>
+          ? Set<Restored<Member>>
+          : T extends readonly (infer Item)[]
+            ? Item[] extends T
+              ? Restored<Item>[]
+              : { [K in keyof T]: Restored<T[K]> }
+            : T extends object
+              ? { [K in keyof T]: Restored<T[K]> }
+              : T;
+
+/** The type of a step's result after it was recorded: `T`, with `NotStorable` for a part such as a method. */
+export type StepResult<T> = T extends unknown ? ([Restored<T>] extends [T] ? T : Restored<T>) : never;
 
 export interface ReceiveMessageOptions {
   /** The maximum wait, up to 365 days. Use 0 to poll. By default, there is no limit. */

@@ -67,7 +67,7 @@ export function belongsInStore({ job }: Execution, { value }: Body): boolean {
 }
 
 /** Writes that result, and returns the body to record instead. */
-export async function storeResult(routine: Routine, name: string, { value }: Body): Promise<Body> {
+export async function storeResult(routine: Routine, name: string, { value, types }: Body): Promise<Body> {
   const { store, job, dates } = routine.execution;
   const text = value as string;
   const wait = { signal: job.signal, waitsOutOutage: true };
@@ -75,7 +75,7 @@ export async function storeResult(routine: Routine, name: string, { value }: Bod
   const stored = { [MARKER]: digest };
   store.remember(stored, text);
   dates.noteSource(text);
-  return { stored };
+  return { stored, types };
 }
 
 /** Writes an input or a message if it is large. A step waits through an outage, or it would record that. */

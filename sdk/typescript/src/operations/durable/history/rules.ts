@@ -11,6 +11,7 @@ import { TimeoutError } from '../../../errors.js';
 import type { Reference } from '../../payloads.js';
 import { type Description, rebuild } from './exceptions.js';
 import { Guesses, promoteClosest, type Traits } from './ties.js';
+import type { Types } from './values.js';
 
 /** The format in which every history is written. A worker skips the jobs whose histories have a later one. */
 export const FORMAT = 6;
@@ -64,6 +65,8 @@ export interface Body {
   notBefore?: Record<string, number>;
   /** In an outcome, its result or message if that is in the payload store. */
   stored?: Reference;
+  /** In a step's outcome, how to restore its result, unless that is plain JSON. */
+  types?: Types;
   /** In a note from the middle of a replay, the number of the record that it comes before. */
   turn?: number;
   [field: string]: unknown;

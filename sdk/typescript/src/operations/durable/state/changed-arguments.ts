@@ -5,15 +5,26 @@
  * by its path, so a replay changes the caller's own objects, and a sorted array keeps its members.
  */
 
+import { types } from 'node:util';
 import { NonRetryableError } from '../../../errors.js';
 import { isPlainObject, parse } from '../../../json.js';
+import { isError } from '../../../runtime/log.js';
 import { tryJson } from '../history/exceptions.js';
 import type { Body } from '../history/rules.js';
+import { type RecordedValue, recordValue, restoreValue } from '../history/values.js';
 
 /** What a routine's replay has written, by part and key. */
 export type Restored = WeakMap<object, Map<string, unknown>>;
 type Encoded =
-  { part: string } | { entries: [string, Encoded][] } | Encoded[] | string | number | bigint | boolean | null;
+  | { part: string }
+  | { entries: [string, Encoded][] }
+  | RecordedValue
+  | Encoded[]
+  | string
+  | number
+  | bigint
+  | boolean
+  | null;
 
 export function refuseChange(step: string, path: string): NonRetryableError {
   return new NonRetryableError(
@@ -92,17 +103,23 @@ export class ChangedArguments {
     }
   }
 
-  /** A value without a JSON form stays as it is, for `tryJson` to reject. */
+  /** For a value that cannot be restored, this throws, or returns something that `tryJson` rejects. */
   #encode(value: unknown): unknown {
     if (this.#paths.has(value)) return { part: this.#paths.get(value) };
     if (Array.isArray(value)) return value.map((each) => this.#encode(each));
-    return isPlainObject(value) ? { entries: this.#encode([...entriesOf(value)]) } : value;
+    if (isPlainObject(value)) return { entries: this.#encode([...entriesOf(value)]) };
+    if (value === undefined) return value; // a replay would take it for a removal
+    // These can hold parts, which a replay would get as copies.
+    if (types.isMap(value) || types.isSet(value) || isError(value)) return value;
+    const recorded = recordValue(value);
+    return recorded.types ? recorded : value;
   }
 
   #decode(data: Encoded): unknown {
     if (typeof data !== 'object' || data === null) return data;
     if (Array.isArray(data)) return data.map((each) => this.#decode(each));
     if ('part' in data) return this.#parts.get(data.part)?.part;
+    if ('value' in data) return restoreValue(parse(data.value), data.types);
     return Object.fromEntries(data.entries.map(([key, each]) => [key, this.#decode(each)]));
   }
 }
