@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from operator import methodcaller
 from typing import Any
 
@@ -52,9 +53,7 @@ def mutant(break_it: Mutant) -> Mutant:
 
 
 def _acknowledged_in_any_term(dispatcher, node_id, frame, now, on_appended=Dispatcher._on_append_response):
-    return on_appended(
-        dispatcher, node_id, structs.replace(frame, term=max(frame.term, dispatcher._raft.state.term)), now
-    )
+    return on_appended(dispatcher, node_id, structs.replace(frame, term=max(frame.term, dispatcher._state.term)), now)
 
 
 # Mutant name: (owner, guard, the replacement that leaves PySyncObj's own behaviour).
@@ -336,8 +335,8 @@ def read_numbers_start_at_zero(patch: pytest.MonkeyPatch) -> None:
     """Read requests are numbered from 0, so a response to a previous process matches a new request."""
     make = ReadQueue.__init__
 
-    def made(reads: Any, *parts: Any, session: int) -> None:
-        make(reads, *parts, session=0)
+    def made(reads: Any, context: Any, *parts: Any) -> None:
+        make(reads, replace(context, session=0), *parts)
 
     patch.setattr(ReadQueue, "__init__", made)
 

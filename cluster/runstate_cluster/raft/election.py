@@ -17,15 +17,10 @@ Call `check_timeouts` only after all pending input has been read. Otherwise a st
 """
 
 import logging
-import random
 from collections.abc import Callable
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import PreVote, PreVoteResponse, RequestVote, TimeoutNow, Vote
-from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.interfaces import Clocks
-from runstate_cluster.runtime.metrics import Metrics
 
 APPLY_RECHECK_S = 0.01  # delay before a node with unapplied committed entries tries to campaign again
 
@@ -36,45 +31,31 @@ class Election:
     """Decides when this node campaigns, votes and steps down.
 
     Args:
-        min_timeout_s: Lower bound of the election timeout.
-        max_timeout_s: Upper bound of the election timeout.
-        is_clock_skewed: Whether the system clock is far from the cluster's time. If so, other nodes campaign first.
         responded_since: Returns the voting followers that have responded to this leader since a given time.
         on_elected: Called when this node becomes the leader.
         on_deposed: Called when this node stops being the leader.
-        on_clock: Called with each sample of a peer's system clock.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        outbox: Outbox,
-        quorum: Quorum,
-        clocks: Clocks,
-        rng: random.Random,
-        metrics: Metrics,
+        context: RaftContext,
         *,
-        min_timeout_s: float,
-        max_timeout_s: float,
-        is_clock_skewed: Callable[[float], bool],
         responded_since: Callable[[float], set[str]],
         on_elected: Callable[[float], None],
         on_deposed: Callable[[], None],
-        on_clock: Callable[[str, int, float], None],
     ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._quorum = quorum
-        self._clocks = clocks
-        self._rng = rng
-        self._metrics = metrics
-        self._min_timeout_s = min_timeout_s
-        self._max_timeout_s = max_timeout_s
-        self._is_clock_skewed = is_clock_skewed
+        self._state = context.state
+        self._outbox = context.outbox
+        self._quorum = context.quorum
+        self._clocks = context.clocks
+        self._wall_clock = context.wall_clock
+        self._rng = context.rng
+        self._metrics = context.metrics
+        self._min_timeout_s = context.min_timeout_s
+        self._max_timeout_s = context.max_timeout_s
         self._responded_since = responded_since
         self._on_elected = on_elected
         self._on_deposed = on_deposed
-        self._on_clock = on_clock
         self._heard_at = float("-inf")  # last contact with the leader of the current term
         self._led_since = 0.0
         self._postponed = False
@@ -83,7 +64,7 @@ class Election:
         self._transfers_seen: set[int] = set()
         self._transfer: TimeoutNow | None = None  # deferred until all committed entries are applied
         # A single-node cluster campaigns immediately.
-        self.deadline = clocks.monotonic() + (self._timeout() if state.peer_ids else 0.0)
+        self.deadline = context.clocks.monotonic() + (self._timeout() if context.state.peer_ids else 0.0)
 
     def _timeout(self) -> float:
         return self._rng.uniform(self._min_timeout_s, self._max_timeout_s)
@@ -109,7 +90,8 @@ class Election:
                 self.deadline = now + APPLY_RECHECK_S
                 return
             self._state.clear_leader()
-            if self._is_clock_skewed(now) and not self._postponed:
+            # A node whose system clock is far from the cluster's time lets the others campaign first.
+            if self._wall_clock.is_skewed(self._clocks.wall_ms(), now) and not self._postponed:
                 self._postponed = True
                 self.deadline += 2 * self._max_timeout_s
                 log.warning("the system clock differs from the cluster's time; letting other nodes campaign first")
@@ -214,7 +196,7 @@ class Election:
         self._outbox.put(node_id, Vote(state.term, granted, self._quorum.incarnation, self._clocks.wall_ms()))
 
     def on_vote(self, node_id: str, frame: Vote, now: float) -> None:
-        self._on_clock(node_id, frame.wall_ms, now)
+        self._wall_clock.record_sample(node_id, frame.wall_ms, now)
         self.observe_term(frame.term, now)
         self._state.consensus.count_vote(node_id, frame)
 

@@ -6,14 +6,11 @@ and builds the response. A request of an earlier term gets the current term in r
 
 from collections.abc import Callable
 
-from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.election import Election
 from runstate_cluster.raft.messages import AppendEntries, AppendResponse
-from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.fatal import InvariantViolation
-from runstate_cluster.runtime.interfaces import Clocks, MemoryReading
+from runstate_cluster.runtime.interfaces import MemoryReading
 
 
 class AppendHandler:
@@ -27,24 +24,19 @@ class AppendHandler:
 
     def __init__(
         self,
-        state: RaftState,
-        outbox: Outbox,
-        quorum: Quorum,
-        clocks: Clocks,
+        context: RaftContext,
         election: Election,
-        lease_clock: LeaseClock,
-        wall_clock: WallClock,
         on_leader_message: Callable[[str, AppendEntries], None],
         free_bytes: Callable[[], int],
         memory: Callable[[], MemoryReading | None],
     ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._quorum = quorum
-        self._clocks = clocks
+        self._state = context.state
+        self._outbox = context.outbox
+        self._quorum = context.quorum
+        self._clocks = context.clocks
         self._election = election
-        self._lease_clock = lease_clock
-        self._wall_clock = wall_clock
+        self._lease_clock = context.lease_clock
+        self._wall_clock = context.wall_clock
         self._on_leader_message = on_leader_message
         self._free_bytes = free_bytes
         self._memory = memory

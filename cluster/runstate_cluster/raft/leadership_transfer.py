@@ -11,16 +11,14 @@ current leader stays.
 
 import asyncio
 import logging
-import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import TimeoutNow, TransferFailure, TransferRequest
-from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.proposer import Unavailable
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
 
 log = logging.getLogger("cluster.handover")
 
@@ -28,21 +26,13 @@ log = logging.getLogger("cluster.handover")
 class LeadershipTransfer:
     """The leader's side of a transfer. At most one is in progress."""
 
-    def __init__(
-        self,
-        state: RaftState,
-        outbox: Outbox,
-        replication: Replication,
-        queue: ProposalQueue,
-        rng: random.Random,
-        max_timeout_s: float,
-    ) -> None:
-        self._state = state
-        self._outbox = outbox
+    def __init__(self, context: RaftContext, replication: Replication, queue: ProposalQueue) -> None:
+        self._state = context.state
+        self._outbox = context.outbox
         self._replication = replication
         self._queue = queue
-        self._rng = rng
-        self._max_timeout_s = max_timeout_s
+        self._rng = context.rng
+        self._max_timeout_s = context.max_timeout_s
         self._target: str | None = None
         self.abort_reason = ""  # why the last transfer was aborted
         self._sent = False
@@ -131,9 +121,9 @@ class _Request:
 class TransferRequests:
     """Operators' transfer requests on this node, and the leader's handling of forwarded ones."""
 
-    def __init__(self, state: RaftState, outbox: Outbox, transfer: LeadershipTransfer) -> None:
-        self._state = state
-        self._outbox = outbox
+    def __init__(self, context: RaftContext, transfer: LeadershipTransfer) -> None:
+        self._state = context.state
+        self._outbox = context.outbox
         self._transfer = transfer
         self._requests: dict[int, _Request] = {}
         self._number = 0

@@ -17,12 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import ProposalRejection, Propose
-from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.interfaces import Clocks
-from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.membership.changes import OPERATOR_CHANGES
 from runstate_statemachine.schema.log_entry import Origin, encode_entry
 
@@ -80,8 +76,6 @@ class ProposalQueue:
     """Operations that wait on the leader to be appended to the log.
 
     Args:
-        session: The random ID of this process.
-        entropy: Returns 16 random bytes for an entry.
         return_unappended: Called on step-down with the sequence numbers of this node's operations that are still
             queued.
         await_applied: Called with a node ID and the index of an entry that contains its operations, so that the node is
@@ -90,26 +84,19 @@ class ProposalQueue:
 
     def __init__(
         self,
-        state: RaftState,
-        outbox: Outbox,
-        clocks: Clocks,
-        lease_clock: LeaseClock,
-        wall_clock: WallClock,
-        metrics: Metrics,
+        context: RaftContext,
         *,
-        session: int,
-        entropy: Callable[[], bytes],
         return_unappended: Callable[[list[int]], None],
         await_applied: Callable[[str, int], None],
     ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._clocks = clocks
-        self._lease_clock = lease_clock
-        self._wall_clock = wall_clock
-        self._metrics = metrics
-        self._session = session
-        self._entropy = entropy
+        self._state = context.state
+        self._outbox = context.outbox
+        self._clocks = context.clocks
+        self._lease_clock = context.lease_clock
+        self._wall_clock = context.wall_clock
+        self._metrics = context.metrics
+        self._session = context.session
+        self._entropy = context.entropy
         self._return_unappended = return_unappended
         self._await_applied = await_applied
         self._urgent: deque[tuple[Origin, bytes]] = deque()

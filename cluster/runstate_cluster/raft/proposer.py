@@ -25,11 +25,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import chain
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import ProposalRejection, Propose
-from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.proposal_queue import NOT_LEADER, Capacity, ProposalQueue
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import Origin
 
@@ -74,26 +72,15 @@ class Proposer:
     """Tracks this node's operations from submission to outcome.
 
     Args:
-        session: The random ID of this process.
-        schedule: Schedules an iteration of the Raft loop.
         local_queue: Returns this node's own proposal queue, which is used while it is the leader.
     """
 
-    def __init__(
-        self,
-        state: RaftState,
-        outbox: Outbox,
-        metrics: Metrics,
-        *,
-        session: int,
-        schedule: Callable[[], None],
-        local_queue: Callable[[], ProposalQueue],
-    ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._metrics = metrics
-        self._session = session
-        self._schedule = schedule
+    def __init__(self, context: RaftContext, *, local_queue: Callable[[], ProposalQueue]) -> None:
+        self._state = context.state
+        self._outbox = context.outbox
+        self._metrics = context.metrics
+        self._session = context.session
+        self._schedule = context.schedule
         self._local_queue = local_queue
         self._held_capacity = Capacity(MAX_HELD_OPERATIONS, MAX_HELD_BYTES)
         self._pending_capacity = Capacity(MAX_PENDING_OPERATIONS, MAX_PENDING_BYTES)

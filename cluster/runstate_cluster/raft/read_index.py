@@ -16,12 +16,10 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import ReadIndex, ReadIndexResponse
-from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.proposer import Unavailable
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.metrics import Metrics
 
 RETRY_S = 0.5
 
@@ -38,10 +36,10 @@ class _Request:
 class LeaderReads:
     """The leader's side: confirms read indexes for local readers and for followers."""
 
-    def __init__(self, state: RaftState, replication: Replication, metrics: Metrics) -> None:
-        self._state = state
+    def __init__(self, context: RaftContext, replication: Replication) -> None:
+        self._state = context.state
         self._replication = replication
-        self._metrics = metrics
+        self._metrics = context.metrics
         self._requests: list[_Request] = []
 
     @property
@@ -102,18 +100,16 @@ class _Batch:
 
 
 class ReadQueue:
-    """This node's waiting readers, on a leader or a follower. `session` is the random ID of this process."""
+    """This node's waiting readers, on a leader or a follower."""
 
-    def __init__(
-        self, state: RaftState, outbox: Outbox, leader_reads: LeaderReads, metrics: Metrics, *, session: int
-    ) -> None:
-        self._state = state
-        self._outbox = outbox
+    def __init__(self, context: RaftContext, leader_reads: LeaderReads) -> None:
+        self._state = context.state
+        self._outbox = context.outbox
         self._leader_reads = leader_reads
-        self._metrics = metrics
+        self._metrics = context.metrics
         self._new = _Batch()
         self._batches: list[_Batch] = []
-        self._next_number = session
+        self._next_number = context.session
         self._reconnected = False
         self._closed = False
 

@@ -26,10 +26,9 @@ from typing import TypeAlias
 
 from msgspec import structs
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expulsion
-from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import GENESIS_INDEX, RaftState
+from runstate_cluster.raft.state import GENESIS_INDEX
 from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.fatal import InvariantViolation
@@ -89,32 +88,30 @@ class Replication:
     """The leader's side of log replication.
 
     Args:
-        stamp: Returns the lease time, wall time and digest for a frame.
-        heartbeat_s: The longest interval between frames to a follower.
+        digest: Returns this node's latest chain digest, with its index.
         cluster_report: Returns the report on all members for the next frame to a follower.
         on_snapshot_needed: Called for a follower whose next entry has been compacted.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        outbox: Outbox,
-        quorum: Quorum,
-        stamp: Callable[[], tuple[int, int, tuple[int, bytes] | None]],
-        heartbeat_s: float,
-        points: failpoints.Failpoints,
+        context: RaftContext,
         *,
+        digest: Callable[[], tuple[int, bytes] | None],
         cluster_report: Callable[[str, float], ClusterReport],
         on_snapshot_needed: Callable[[str, float], None],
     ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._quorum = quorum
-        self._stamp = stamp
-        self._failpoints = points
+        self._state = context.state
+        self._outbox = context.outbox
+        self._quorum = context.quorum
+        self._clocks = context.clocks
+        self._lease_clock = context.lease_clock
+        self._wall_clock = context.wall_clock
+        self._failpoints = context.failpoints
+        self._digest = digest
         self._cluster_report = cluster_report
         self.on_snapshot_needed = on_snapshot_needed
-        self._heartbeat_due_s = 0.9 * heartbeat_s  # the tick can fire slightly early
+        self._heartbeat_due_s = 0.9 * context.heartbeat_s  # the tick can fire slightly early
         self.round = 0
         self.committed_at = float("-inf")  # when the commit index last rose
         # When `notify_commit` is next due, or infinity if all followers know the commit index.
@@ -249,7 +246,9 @@ class Replication:
     ) -> bool:
         state = self._state
         self.next_round()
-        lease_now_ms, wall_now_ms, digest = self._stamp()
+        stamped_at = self._clocks.monotonic()
+        lease_now_ms = self._lease_clock.stamp(stamped_at)
+        wall_now_ms = self._wall_clock.stamp(stamped_at)
         previous = progress.next_index - 1
         if previous < progress.match_index:
             raise InvariantViolation(
@@ -270,7 +269,7 @@ class Replication:
             state.commit_index,
             lease_now_ms,
             wall_now_ms,
-            None if quiet else digest,
+            None if quiet else self._digest(),
             quiet,
             members,
             exhausted,

@@ -6,16 +6,15 @@ machine or a subscriber stops the node before it sends anything else. The entry 
 
 from collections.abc import Callable, Sequence
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.proposer import Proposer
-from runstate_cluster.raft.state import ENTRY, NO_OP, RaftState
+from runstate_cluster.raft.state import ENTRY, NO_OP
 from runstate_cluster.replica.divergence_check import DivergenceCheck
 from runstate_cluster.replica.schedulers.deadline_proposer import DeadlineProposer
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.fatal import InvariantViolation
-from runstate_cluster.runtime.interfaces import Clocks
-from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.wal.archive import Archive
-from runstate_statemachine.machine import ApplyResult, Machine
+from runstate_statemachine.machine import ApplyResult
 from runstate_statemachine.membership.genesis import CHECKPOINT
 from runstate_statemachine.schema.log_entry import decode_entry
 
@@ -37,29 +36,25 @@ class Applier:
 
     def __init__(
         self,
-        state: RaftState,
-        machine: Machine,
+        context: RaftContext,
         proposer: Proposer,
         deadline_proposer: DeadlineProposer,
         divergence_check: DivergenceCheck,
-        clocks: Clocks,
-        metrics: Metrics,
         subscribers: Sequence[Callable[[int, ApplyResult], None]],
         archive: Archive | None,
-        points: failpoints.Failpoints,
         *,
         on_applied: Callable[[int, int, int, bool], None],
     ) -> None:
-        self._state = state
-        self._machine = machine
+        self._state = context.state
+        self._machine = context.machine
         self._proposer = proposer
         self._deadline_proposer = deadline_proposer
         self._divergence_check = divergence_check
-        self._clocks = clocks
-        self._metrics = metrics
+        self._clocks = context.clocks
+        self._metrics = context.metrics
         self._subscribers = subscribers
         self._archive = archive
-        self._failpoints = points
+        self._failpoints = context.failpoints
         self._on_applied = on_applied
         self._closed = False
 

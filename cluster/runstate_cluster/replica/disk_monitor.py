@@ -20,13 +20,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.fatal import Fatal
 from runstate_cluster.runtime.filesystem import free_bytes, preallocate
 from runstate_cluster.runtime.interfaces import DiskPort, Worker
-from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.storage.data_directory import DataDirectoryError
 
 BALLAST_FILE = "ballast"
@@ -113,38 +110,26 @@ def prepare_disk(disk: DiskPort, thresholds: DiskThresholds) -> None:
 
 
 class DiskMonitor:
-    """Monitors this node's disk and, on the leader, the followers' reports.
-
-    Args:
-        max_timeout_s: The longest election timeout.
-    """
+    """Monitors this node's disk and, on the leader, the followers' reports."""
 
     def __init__(
-        self,
-        disk: DiskPort,
-        thresholds: DiskThresholds,
-        state: RaftState,
-        quorum: Quorum,
-        replication: Replication,
-        worker: Worker,
-        metrics: Metrics,
-        fatal: Fatal,
-        max_timeout_s: float,
+        self, context: RaftContext, disk: DiskPort, thresholds: DiskThresholds, replication: Replication, worker: Worker
     ) -> None:
         self._disk = disk
         self._thresholds = thresholds
-        self._state = state
-        self._quorum = quorum
+        self._state = context.state
+        self._quorum = context.quorum
         self._replication = replication
         self._worker = worker
-        self._metrics = metrics
-        self._fatal = fatal
-        self._max_timeout_s = max_timeout_s
+        self._metrics = context.metrics
+        self._fatal = context.fatal
+        self._max_timeout_s = context.max_timeout_s
         self._poll_at = float("-inf")
         self._ballast_at = float("-inf")  # earliest time of the next attempt to create the ballast
         self._leader_since: tuple[int, float] = (0, 0.0)  # (term that this node leads, since when)
         self.free_bytes = disk.free_bytes()
-        metrics.disk_free_bytes, metrics.disk_low_mark_bytes = self.free_bytes, thresholds.low
+        self._metrics.disk_free_bytes = self.free_bytes
+        self._metrics.disk_low_mark_bytes = thresholds.low
 
     def tick(self, now: float) -> None:
         """Poll the disk if due. Called several times a second."""

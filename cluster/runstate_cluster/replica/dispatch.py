@@ -3,24 +3,19 @@
 Handlers only change in-memory state and queue responses in the outbox. The next iteration syncs and sends.
 """
 
-from collections.abc import Callable
 from typing import Protocol
 
 from runstate_cluster.raft import messages
-from runstate_cluster.raft.clocks import WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.election import Election
 from runstate_cluster.raft.follower import AppendHandler
 from runstate_cluster.raft.leadership_transfer import TransferRequests
 from runstate_cluster.raft.messages import Handler
 from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.proposer import Proposer
-from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.read_index import LeaderReads, ReadQueue
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.divergence_check import DivergenceCheck
-from runstate_cluster.runtime.fatal import Fatal
-from runstate_cluster.runtime.interfaces import BootHistoryPort, Clocks
 from runstate_cluster.snapshotting.coordinator import SnapshotCoordinator
 from runstate_cluster.transport.rollback_detection import REPLACE_DISK_ADVICE
 
@@ -28,9 +23,6 @@ from runstate_cluster.transport.rollback_detection import REPLACE_DISK_ADVICE
 class Components(Protocol):
     """The parts of `RaftLoop` that the dispatcher uses."""
 
-    state: RaftState
-    quorum: Quorum
-    wall_clock: WallClock
     election: Election
     append_handler: AppendHandler
     replication: Replication
@@ -41,17 +33,20 @@ class Components(Protocol):
     transfer_requests: TransferRequests
     divergence_check: DivergenceCheck
     snapshots: SnapshotCoordinator
-    schedule: Callable[[], None]
 
 
 class Dispatcher:
     """Builds the handler table, and handles the events that concern several components."""
 
-    def __init__(self, parts: Components, clocks: Clocks, boot_history: BootHistoryPort, fatal: Fatal) -> None:
+    def __init__(self, context: RaftContext, parts: Components) -> None:
         self._parts = parts
-        self._clocks = clocks
-        self._boot_history = boot_history
-        self._fatal = fatal
+        self._state = context.state
+        self._quorum = context.quorum
+        self._wall_clock = context.wall_clock
+        self._schedule = context.schedule
+        self._clocks = context.clocks
+        self._boot_history = context.transport.boot_history
+        self._fatal = context.fatal
 
     def handlers(self) -> dict[type[messages.Frame], Handler]:
         """Return the handler of every message type."""
@@ -81,7 +76,7 @@ class Dispatcher:
         parts.snapshots.on_disconnected(node_id)
         parts.proposer.on_connected(node_id)
         parts.reads.on_connected()
-        parts.schedule()
+        self._schedule()
 
     def on_disconnected(self, node_id: str) -> None:
         self._parts.replication.on_connection_reset(node_id)
@@ -94,16 +89,16 @@ class Dispatcher:
         applies to the second acknowledgement of each entry.
         """
         parts = self._parts
-        parts.wall_clock.record_sample(node_id, frame.wall_ms, now)
-        if parts.wall_clock.alarm:
-            parts.wall_clock.adjust(self._clocks.wall_ms(), now)
+        self._wall_clock.record_sample(node_id, frame.wall_ms, now)
+        if self._wall_clock.alarm:
+            self._wall_clock.adjust(self._clocks.wall_ms(), now)
         parts.election.observe_term(frame.term, now)
         # Guard: PySyncObj's acknowledgements have no term, so it would count one for an earlier leader's entry.
-        if not parts.state.is_leader or frame.term != parts.state.term:
+        if not self._state.is_leader or frame.term != self._state.term:
             return False
         caught_up = parts.replication.on_append_response(node_id, frame, now)
-        is_voter = parts.quorum.is_voter(node_id, frame.incarnation)
-        all_committed = parts.state.commit_index == parts.state.last_index
+        is_voter = self._quorum.is_voter(node_id, frame.incarnation)
+        all_committed = self._state.commit_index == self._state.last_index
         return (
             caught_up
             and is_voter
@@ -113,11 +108,10 @@ class Dispatcher:
         )
 
     def _on_expulsion(self, node_id: str, frame: messages.Expulsion) -> None:
-        state = self._parts.state
-        if frame.term == state.term and node_id == state.leader_id:
+        if frame.term == self._state.term and node_id == self._state.leader_id:
             # Record this on disk: a later leader would not know about the lost entries, and would count this node.
             self._fatal(self._boot_history.on_rejected(node_id, f"{frame.reason}; {REPLACE_DISK_ADVICE}"))
 
     def _on_divergence(self, node_id: str, frame: messages.DivergenceReport) -> None:
-        if self._parts.state.is_leader:
+        if self._state.is_leader:
             self._parts.divergence_check.on_report(node_id, frame)

@@ -4,11 +4,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import AnyFrame, DivergenceReport
-from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.sync_policy import SyncPolicy
-from runstate_cluster.runtime.fatal import Fatal
 
 EXIT_DELAY_S = 0.1  # time for the transport to send the message
 
@@ -18,18 +16,15 @@ class FinalMessage:
 
     Args:
         close: Stops the Raft loop.
-        fatal: Stops the process.
     """
 
-    def __init__(
-        self, state: RaftState, outbox: Outbox, sync_policy: SyncPolicy, close: Callable[[], None], fatal: Fatal
-    ) -> None:
+    def __init__(self, context: RaftContext, sync_policy: SyncPolicy, close: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._state = state
-        self._outbox = outbox
+        self._state = context.state
+        self._outbox = context.outbox
         self._sync_policy = sync_policy
         self._close = close
-        self._fatal = fatal
+        self._fatal = context.fatal
 
     def send_and_exit(self, node_ids: Sequence[str], frame: AnyFrame, reason: str) -> None:
         """Send a frame as soon as the WAL is synced, stop serving, and exit after EXIT_DELAY_S."""

@@ -7,11 +7,8 @@ A leader that cannot serve must still be replaced. It therefore repeats nothing 
 has committed nothing for STALLED_TIMEOUTS election timeouts.
 """
 
-from collections.abc import Callable
-
-from runstate_cluster.raft.clocks import WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.sync_policy import SyncPolicy
 
 SILENCE_SHARE = 0.6  # of the shortest election timeout; the rest is left for the gap between checks and for the network
@@ -19,26 +16,16 @@ STALLED_TIMEOUTS = 4  # times the longest election timeout
 
 
 class KeepAlive:
-    """Decides when a leader repeats its heartbeats. `flush` writes the frames that the transport has batched."""
+    """Decides when a leader repeats its heartbeats."""
 
-    def __init__(
-        self,
-        state: RaftState,
-        replication: Replication,
-        sync_policy: SyncPolicy,
-        wall_clock: WallClock,
-        flush: Callable[[], None],
-        *,
-        min_timeout_s: float,
-        max_timeout_s: float,
-    ) -> None:
-        self._state = state
+    def __init__(self, context: RaftContext, replication: Replication, sync_policy: SyncPolicy) -> None:
+        self._state = context.state
         self._replication = replication
         self._sync_policy = sync_policy
-        self._wall_clock = wall_clock
-        self._flush = flush
-        self._silence_s = SILENCE_SHARE * min_timeout_s
-        self._stalled_s = STALLED_TIMEOUTS * max_timeout_s
+        self._wall_clock = context.wall_clock
+        self._flush = context.transport.flush
+        self._silence_s = SILENCE_SHARE * context.min_timeout_s
+        self._stalled_s = STALLED_TIMEOUTS * context.max_timeout_s
         self._due_at = float("inf")
         self._all_committed_at = float("-inf")
 

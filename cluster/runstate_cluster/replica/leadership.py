@@ -4,18 +4,13 @@ Leader state is valid for one term and is discarded on step-down. Queued operati
 pending reads are retried on the next leader.
 """
 
-from collections.abc import Callable
-
-from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.leadership_transfer import LeadershipTransfer
 from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.read_index import LeaderReads
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.schedulers.deadline_proposer import DeadlineProposer
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.interfaces import Clocks
-from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 
 LEADERSHIP_STARTED = failpoints.declare(
@@ -24,35 +19,29 @@ LEADERSHIP_STARTED = failpoints.declare(
 
 
 class Leadership:
-    """The transitions into and out of the leader role. `schedule` schedules an iteration of the Raft loop."""
+    """The transitions into and out of the leader role."""
 
     def __init__(
         self,
-        state: RaftState,
-        machine: Machine,
-        clocks: Clocks,
-        lease_clock: LeaseClock,
-        wall_clock: WallClock,
+        context: RaftContext,
         replication: Replication,
         queue: ProposalQueue,
         leader_reads: LeaderReads,
         deadline_proposer: DeadlineProposer,
         transfer: LeadershipTransfer,
-        points: failpoints.Failpoints,
-        schedule: Callable[[], None],
     ) -> None:
-        self._state = state
-        self._machine = machine
-        self._clocks = clocks
-        self._lease_clock = lease_clock
-        self._wall_clock = wall_clock
+        self._state = context.state
+        self._machine = context.machine
+        self._clocks = context.clocks
+        self._lease_clock = context.lease_clock
+        self._wall_clock = context.wall_clock
         self._replication = replication
         self._queue = queue
         self._leader_reads = leader_reads
         self._deadline_proposer = deadline_proposer
         self._transfer = transfer
-        self._failpoints = points
-        self._schedule = schedule
+        self._failpoints = context.failpoints
+        self._schedule = context.schedule
         self._term = 0
 
     def begin(self, now: float) -> None:

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft import messages
 from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.election import Election
 from runstate_cluster.raft.follower import AppendHandler
 from runstate_cluster.raft.leadership_transfer import LeadershipTransfer, TransferRequests
@@ -122,18 +123,16 @@ class RaftLoop:
         self._failpoints = deps.snapshot_resources.points
         self._snapshot_subscribers = deps.snapshot_subscribers
         self._heartbeat_s = deps.config.heartbeat_ms / 1000
-        self._min_timeout_s = deps.config.election_timeout_ms[0] / 1000
-        self._max_timeout_s = deps.config.election_timeout_ms[1] / 1000
         self._joined_at_index: int | None = None  # the leader's commit index when this node first heard from it
         self._build_scheduling(deps)
-        self._build_state(deps)
-        self._build_replication(deps)
-        self._build_applier(deps)
-        self._build_members(deps)
-        self._build_roles(deps)
-        self._build_membership(deps)
-        self._build_snapshots(deps)
-        self._connect_transport(deps)
+        context = self._build_context(deps)
+        self._build_replication(context)
+        self._build_applier(context, deps)
+        self._build_members(context, deps)
+        self._build_roles(context)
+        self._build_membership(context, deps)
+        self._build_snapshots(context, deps)
+        self._connect_transport(context)
 
     # ------------------------------------------------------------------ construction
 
@@ -160,219 +159,136 @@ class RaftLoop:
         )
         self.sync_policy: SyncPolicy = SyncPolicy(deps.wal, deps.syncer, deps.metrics, self._inbox, self._resume)
 
-    def _build_state(self, deps: Dependencies) -> None:
-        """Build the Raft state, the outbox, the cluster's clocks and the divergence check."""
+    def _build_context(self, deps: Dependencies) -> RaftContext:
+        """Build what the remaining components share."""
+        min_timeout_s, max_timeout_s = (timeout_ms / 1000 for timeout_ms in deps.config.election_timeout_ms)
         self.quorum = Quorum(deps.machine.members, deps.config.id, deps.incarnation, deps.machine.leaving)
         self.state = RaftState(
             self.quorum, list(deps.config.peers), deps.wal, deps.transport, self._inbox, deps.snapshot.index
         )
         self.outbox = Outbox(self.state)
-        self._final_message = FinalMessage(self.state, self.outbox, self.sync_policy, self.close, deps.fatal)
-        self.lease_clock = LeaseClock(self._max_timeout_s)
+        self.lease_clock = LeaseClock(max_timeout_s)
         self.wall_clock = WallClock(self.quorum)
-        self.divergence_check = DivergenceCheck(
-            self.quorum, deps.metrics, deps.fatal, self._final_message.report_divergence
+        return RaftContext(
+            state=self.state,
+            quorum=self.quorum,
+            outbox=self.outbox,
+            machine=deps.machine,
+            transport=deps.transport,
+            clocks=deps.clocks,
+            lease_clock=self.lease_clock,
+            wall_clock=self.wall_clock,
+            metrics=deps.metrics,
+            failpoints=self._failpoints,
+            session=deps.session,
+            rng=deps.rng,
+            entropy=deps.entropy,
+            heartbeat_s=self._heartbeat_s,
+            min_timeout_s=min_timeout_s,
+            max_timeout_s=max_timeout_s,
+            fatal=deps.fatal,
+            schedule=self.schedule,
+            is_active_leader=self.is_active_leader,
         )
 
-    def _build_replication(self, deps: Dependencies) -> None:
+    def _build_replication(self, context: RaftContext) -> None:
         """Build the paths of writes and linearizable reads."""
         self.replication: Replication = Replication(
-            self.state,
-            self.outbox,
-            self.quorum,
-            self._stamp,
-            self._heartbeat_s,
-            self._failpoints,
+            context,
+            digest=lambda: self.divergence_check.latest,
             cluster_report=lambda node_id, now: self.member_progress.report_for(node_id, now),
             on_snapshot_needed=lambda node_id, now: self.snapshots.sender.begin(node_id, now),
         )
-        self.keep_alive = KeepAlive(
-            self.state,
-            self.replication,
-            self.sync_policy,
-            self.wall_clock,
-            deps.transport.flush,
-            min_timeout_s=self._min_timeout_s,
-            max_timeout_s=self._max_timeout_s,
-        )
-        self.proposer: Proposer = Proposer(
-            self.state,
-            self.outbox,
-            deps.metrics,
-            session=deps.session,
-            schedule=self.schedule,
-            local_queue=lambda: self.proposal_queue,
-        )
+        self.keep_alive = KeepAlive(context, self.replication, self.sync_policy)
+        self.proposer: Proposer = Proposer(context, local_queue=lambda: self.proposal_queue)
         self.proposal_queue: ProposalQueue = ProposalQueue(
-            self.state,
-            self.outbox,
-            deps.clocks,
-            self.lease_clock,
-            self.wall_clock,
-            deps.metrics,
-            session=deps.session,
-            entropy=deps.entropy,
-            return_unappended=self.proposer.on_returned,
-            await_applied=self.replication.await_applied,
+            context, return_unappended=self.proposer.on_returned, await_applied=self.replication.await_applied
         )
-        self.leader_reads = LeaderReads(self.state, self.replication, deps.metrics)
-        self.reads = ReadQueue(self.state, self.outbox, self.leader_reads, deps.metrics, session=deps.session)
+        self.leader_reads = LeaderReads(context, self.replication)
+        self.reads = ReadQueue(context, self.leader_reads)
 
-    def _build_applier(self, deps: Dependencies) -> None:
-        """Build what drives the state machine."""
-        self.deadline_proposer = DeadlineProposer(
-            deps.machine,
-            self.proposal_queue,
-            self.lease_clock,
-            self.wall_clock,
-            deps.metrics,
-            self.is_active_leader,
-            self._failpoints,
+    def _build_applier(self, context: RaftContext, deps: Dependencies) -> None:
+        """Build what drives the state machine, and what stops the node if its results differ from the leader's."""
+        self._final_message = FinalMessage(context, self.sync_policy, self.close)
+        self.divergence_check: DivergenceCheck = DivergenceCheck(
+            self.quorum, deps.metrics, deps.fatal, self._final_message.report_divergence
         )
+        self.deadline_proposer = DeadlineProposer(context, self.proposal_queue)
         self.applier = Applier(
-            self.state,
-            deps.machine,
+            context,
             self.proposer,
             self.deadline_proposer,
             self.divergence_check,
-            deps.clocks,
-            deps.metrics,
             deps.subscribers,
             deps.archive,
-            self._failpoints,
             on_applied=lambda index, term, size, checkpoint: self.snapshots.on_applied(index, term, size, checkpoint),
         )
 
-    def _build_members(self, deps: Dependencies) -> None:
+    def _build_members(self, context: RaftContext, deps: Dependencies) -> None:
         """Build what tracks the members' disk space, memory and progress."""
         self.disk_monitor = DiskMonitor(
+            context,
             deps.disk,
             DiskThresholds.from_config(deps.config),
-            self.state,
-            self.quorum,
             self.replication,
             deps.snapshot_resources.worker,
-            deps.metrics,
-            deps.fatal,
-            self._max_timeout_s,
         )
         self.exhaustion = ExhaustionGuard(
-            self.disk_monitor,
-            deps.memory,
-            self.state,
-            self.quorum,
-            self.replication,
-            self.proposal_queue,
-            deps.metrics,
-            self._max_timeout_s,
+            context, self.disk_monitor, deps.memory, self.replication, self.proposal_queue
         )
         self.memory_ceiling = MemoryCeilingProposer(deps.machine, self.proposal_queue, self.exhaustion.readings)
         self.member_progress: MemberProgress = MemberProgress(
-            self.state, self.replication, self.disk_monitor, self.exhaustion, self.wall_clock, deps.clocks
+            context, self.replication, self.disk_monitor, self.exhaustion
         )
 
-    def _build_roles(self, deps: Dependencies) -> None:
+    def _build_roles(self, context: RaftContext) -> None:
         """Build what changes this node's role: leadership transfer, elections and following a leader."""
-        self.transfer = LeadershipTransfer(
-            self.state, self.outbox, self.replication, self.proposal_queue, deps.rng, self._max_timeout_s
-        )
-        self.transfer_requests = TransferRequests(self.state, self.outbox, self.transfer)
+        self.transfer = LeadershipTransfer(context, self.replication, self.proposal_queue)
+        self.transfer_requests = TransferRequests(context, self.transfer)
         self.leadership = Leadership(
-            self.state,
-            deps.machine,
-            deps.clocks,
-            self.lease_clock,
-            self.wall_clock,
-            self.replication,
-            self.proposal_queue,
-            self.leader_reads,
-            self.deadline_proposer,
-            self.transfer,
-            self._failpoints,
-            self.schedule,
+            context, self.replication, self.proposal_queue, self.leader_reads, self.deadline_proposer, self.transfer
         )
         self.election = Election(
-            self.state,
-            self.outbox,
-            self.quorum,
-            deps.clocks,
-            deps.rng,
-            deps.metrics,
-            min_timeout_s=self._min_timeout_s,
-            max_timeout_s=self._max_timeout_s,
-            is_clock_skewed=lambda now: self.wall_clock.is_skewed(self._clocks.wall_ms(), now),
+            context,
             responded_since=self.replication.responded_since,
             on_elected=self.leadership.begin,
             on_deposed=self._on_deposed,
-            on_clock=self.wall_clock.record_sample,
         )
         self.append_handler = AppendHandler(
-            self.state,
-            self.outbox,
-            self.quorum,
-            deps.clocks,
+            context,
             self.election,
-            self.lease_clock,
-            self.wall_clock,
             self._on_leader_message,
             free_bytes=lambda: self.disk_monitor.free_bytes,
             memory=lambda: self.exhaustion.memory,
         )
 
-    def _build_membership(self, deps: Dependencies) -> None:
+    def _build_membership(self, context: RaftContext, deps: Dependencies) -> None:
         """Build what changes the members on the leader, and what follows those changes on every node."""
-        self.member_changes = MemberChanges(
-            self.state,
-            deps.machine,
-            self.replication,
-            self.proposal_queue,
-            self.transfer,
-            self._max_timeout_s,
-            deps.transport.is_address_verified,
-        )
-        self.level_raiser = LevelRaiser(
-            deps.machine, self.proposal_queue, self.quorum, deps.transport, deps.config.reported_feature_level
-        )
-        self.peer_set = PeerSet(
-            self.state,
-            deps.machine,
-            self.replication,
-            deps.transport,
-            deps.config.peers,
-            deps.incarnation,
-            deps.joined_index,
-            deps.on_removed,
-        )
+        self.member_changes = MemberChanges(context, self.replication, self.proposal_queue, self.transfer)
+        self.level_raiser = LevelRaiser(context, self.proposal_queue, deps.config.reported_feature_level)
+        self.peer_set = PeerSet(context, self.replication, deps.config.peers, deps.joined_index, deps.on_removed)
 
-    def _build_snapshots(self, deps: Dependencies) -> None:
+    def _build_snapshots(self, context: RaftContext, deps: Dependencies) -> None:
         """Build the snapshot components, and continue the digest chain of the loaded snapshot."""
         self.snapshots: SnapshotCoordinator = SnapshotCoordinator(
-            self.state,
-            deps.machine,
-            self.outbox,
-            self.quorum,
+            context,
             self.replication,
             self.proposal_queue,
             self.append_handler,
-            deps.clocks,
-            deps.metrics,
             deps.snapshot_resources,
             deps.snapshot,
-            deps.fatal,
-            is_active_leader=self.is_active_leader,
             on_installed=self._on_installed,
             on_offered=self._on_snapshot_offered,
             send_and_exit=self._final_message.send_and_exit,
-            schedule=self.schedule,
         )
         if deps.snapshot.meta is not None:
             self.divergence_check.on_restored(deps.machine.index, deps.machine.chain)
 
-    def _connect_transport(self, deps: Dependencies) -> None:
+    def _connect_transport(self, context: RaftContext) -> None:
         """Route incoming messages to the components, and check outgoing ones against the durability barrier."""
-        self._dispatcher: Dispatcher = Dispatcher(self, deps.clocks, deps.transport.boot_history, deps.fatal)
+        self._dispatcher: Dispatcher = Dispatcher(context, self)
         self._inbox.open(self._dispatcher.handlers())
-        deps.transport.before_send = lambda message: check_barrier(self.state, message)
+        context.transport.before_send = lambda message: check_barrier(self.state, message)
 
     # ------------------------------------------------------------------ lifecycle
 
@@ -507,8 +423,6 @@ class RaftLoop:
         if frame.digest is not None:
             self.divergence_check.on_leader_digest(leader_id, *frame.digest)
 
-    # ------------------------------------------------------------------
-
     def _on_snapshot_offered(self, leader_commit_index: int) -> None:
         """Report not ready until this node has caught up with the leader that is sending a snapshot."""
         self._joined_at_index = leader_commit_index
@@ -527,7 +441,3 @@ class RaftLoop:
         self.memory_ceiling.reset()
         self.level_raiser.reset()
         self.snapshots.on_step_down()
-
-    def _stamp(self) -> tuple[int, int, tuple[int, bytes] | None]:
-        now = self._clocks.monotonic()
-        return self.lease_clock.stamp(now), self.wall_clock.stamp(now), self.divergence_check.latest

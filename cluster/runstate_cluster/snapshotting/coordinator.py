@@ -8,16 +8,11 @@ import asyncio
 from collections.abc import Callable
 
 from runstate_cluster.raft import messages
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.follower import AppendHandler
 from runstate_cluster.raft.messages import Handler
-from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.proposal_queue import ProposalQueue
-from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.fatal import Fatal
-from runstate_cluster.runtime.interfaces import Clocks
-from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.snapshotting.hash_check import HashCheck
 from runstate_cluster.snapshotting.installer import SnapshotInstaller
 from runstate_cluster.snapshotting.log_compaction import LogCompactor
@@ -26,7 +21,6 @@ from runstate_cluster.snapshotting.writer import SnapshotWriter
 from runstate_cluster.storage.crash_recovery import SnapshotResources
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import SnapshotMeta
-from runstate_statemachine.machine import Machine
 
 
 class SnapshotCoordinator:
@@ -34,92 +28,45 @@ class SnapshotCoordinator:
 
     Args:
         snapshot: The current snapshot, from which the state machine was restored.
-        is_active_leader: Returns whether this node is the leader and has applied all entries of earlier terms.
         on_installed: Called after a snapshot from the leader has replaced this node's state.
         on_offered: Called with the leader's commit index when an installation starts.
         send_and_exit: Sends a final message to the given nodes, then stops this node.
-        schedule: Schedules an iteration of the Raft loop.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        machine: Machine,
-        outbox: Outbox,
-        quorum: Quorum,
+        context: RaftContext,
         replication: Replication,
         queue: ProposalQueue,
         append_handler: AppendHandler,
-        clocks: Clocks,
-        metrics: Metrics,
         resources: SnapshotResources,
         snapshot: Snapshot,
-        fatal: Fatal,
         *,
-        is_active_leader: Callable[[], bool],
         on_installed: Callable[[SnapshotMeta], None],
         on_offered: Callable[[int], None],
         send_and_exit: Callable[[list[str], messages.HashMismatch, str], None],
-        schedule: Callable[[], None],
     ) -> None:
-        limits, worker = resources.limits, resources.worker
-        self._state = state
-        self._clocks = clocks
-        self._metrics = metrics
-        self._worker = worker
-        self._schedule = schedule
+        self._state = context.state
+        self._clocks = context.clocks
+        self._metrics = context.metrics
+        self._worker = resources.worker
+        self._schedule = context.schedule
         self._on_installed = on_installed
-        self._ticked_at = clocks.monotonic()
-        metrics.image_index = snapshot.index
-        self.compactor = LogCompactor(state, limits, snapshot.index, lambda: self.sender.needed_index())
+        self._ticked_at = context.clocks.monotonic()
+        context.metrics.image_index = snapshot.index
+        self.compactor = LogCompactor(
+            context.state, resources.limits, snapshot.index, lambda: self.sender.needed_index()
+        )
         self.writer = SnapshotWriter(
-            state,
-            machine,
-            snapshot,
-            resources,
-            clocks,
-            metrics,
-            fatal,
-            frozen=self.compactor.on_frozen,
-            written=self._on_written,
-            schedule=schedule,
+            context, snapshot, resources, frozen=self.compactor.on_frozen, written=self._on_written
         )
         self.sender = SnapshotSender(
-            state,
-            outbox,
-            replication,
-            lambda: self.writer.snapshot,
-            worker,
-            clocks,
-            limits,
-            resources.points,
-            lambda: self.compactor.log_bytes,
-            schedule,
+            context, replication, lambda: self.writer.snapshot, resources, lambda: self.compactor.log_bytes
         )
         self.installer = SnapshotInstaller(
-            state,
-            machine,
-            outbox,
-            append_handler,
-            self.writer,
-            resources,
-            fatal,
-            on_installed=self._finish_install,
-            on_offered=on_offered,
-            schedule=schedule,
+            context, append_handler, self.writer, resources, on_installed=self._finish_install, on_offered=on_offered
         )
-        self.hash_check = HashCheck(
-            state,
-            outbox,
-            quorum,
-            queue,
-            fatal,
-            resources.condemn,
-            is_active_leader,
-            send_and_exit,
-            limits.compare_every_s,
-            clocks.monotonic(),
-        )
+        self.hash_check = HashCheck(context, queue, resources.condemn, send_and_exit, resources.limits.compare_every_s)
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     def handlers(self, see_term: Callable[[int, float], None]) -> dict[type[messages.Frame], Handler]:

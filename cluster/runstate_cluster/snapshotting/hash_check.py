@@ -12,12 +12,9 @@ correct state is unknown and all nodes exit.
 import logging
 from collections.abc import Callable
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import HashMismatch, HashReport
-from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.proposal_queue import ProposalQueue
-from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.fatal import Fatal
 from runstate_cluster.transport.rollback_detection import REPLACE_DISK_ADVICE
 from runstate_statemachine.membership.genesis import CHECKPOINT
 
@@ -31,34 +28,28 @@ class HashCheck:
 
     Args:
         condemn: Permanently disables the data directory and records the reason.
-        is_active_leader: Returns whether this node is the leader and has applied all entries of earlier terms.
         send_and_exit: Sends a final message to the given nodes, then stops this node with the given reason.
         every_s: Interval between checkpoints.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        outbox: Outbox,
-        quorum: Quorum,
+        context: RaftContext,
         queue: ProposalQueue,
-        fatal: Fatal,
         condemn: Callable[[str], None],
-        is_active_leader: Callable[[], bool],
         send_and_exit: Callable[[list[str], HashMismatch, str], None],
         every_s: float,
-        now: float,
     ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._quorum = quorum
+        self._state = context.state
+        self._outbox = context.outbox
+        self._quorum = context.quorum
         self._queue = queue
-        self._fatal = fatal
+        self._fatal = context.fatal
         self._condemn = condemn
-        self._is_active_leader = is_active_leader
+        self._is_active_leader = context.is_active_leader
         self._send_and_exit = send_and_exit
         self._every_s = every_s
-        self._checkpoint_at = now
+        self._checkpoint_at = context.clocks.monotonic()
         self._unreported: tuple[int, bytes] | None = None  # held until a leader is reachable
         self._digests: dict[int, dict[str, bytes]] = {}  # on the leader: checkpoint index -> node -> digest
 

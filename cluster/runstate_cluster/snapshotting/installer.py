@@ -26,20 +26,19 @@ from typing import NoReturn
 
 import msgspec
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.follower import AppendHandler
 from runstate_cluster.raft.messages import InstallChunk, InstallProgress, InstallSnapshot
-from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.state import GENESIS_INDEX, RaftState
+from runstate_cluster.raft.state import GENESIS_INDEX
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.background_tasks import BackgroundTasks
-from runstate_cluster.runtime.fatal import Fatal, InvariantViolation
+from runstate_cluster.runtime.fatal import InvariantViolation
 from runstate_cluster.runtime.interfaces import InstallMark, Pressure
 from runstate_cluster.snapshotting.writer import SnapshotWriter
 from runstate_cluster.storage.crash_recovery import SnapshotResources, align_log, has_entry, next_name
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import SnapshotError, SnapshotMeta, decode_meta
 from runstate_cluster.storage.snapshot_loader import drop_store, load_snapshot, verify_snapshot
-from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.tables import Store
 
 MARKED = failpoints.declare(
@@ -197,35 +196,30 @@ class SnapshotInstaller:
     Args:
         on_installed: Called with the snapshot's metadata after it has replaced this node's state.
         on_offered: Called with the leader's commit index when an installation starts.
-        schedule: Schedules an iteration of the Raft loop.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        machine: Machine,
-        outbox: Outbox,
+        context: RaftContext,
         append_handler: AppendHandler,
         writer: SnapshotWriter,
         resources: SnapshotResources,
-        fatal: Fatal,
         *,
         on_installed: Callable[[SnapshotMeta], None],
         on_offered: Callable[[int], None],
-        schedule: Callable[[], None],
     ) -> None:
-        self._state = state
-        self._machine = machine
-        self._outbox = outbox
+        self._state = context.state
+        self._machine = context.machine
+        self._outbox = context.outbox
         self._append_handler = append_handler
         self._writer = writer
         self._resources = resources
         self._on_installed = on_installed
         self._on_offered = on_offered
-        self._schedule = schedule
-        self._fatal = fatal
+        self._schedule = context.schedule
+        self._fatal = context.fatal
         self._incoming: IncomingSnapshot | None = None
-        self._tasks = BackgroundTasks(fatal, "installing a snapshot")
+        self._tasks = BackgroundTasks(context.fatal, "installing a snapshot")
 
     # ------------------------------------------------------------------ steps 1 and 2
 

@@ -15,16 +15,14 @@ from functools import partial
 
 import msgspec
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import InstallChunk, InstallProgress, InstallSnapshot
-from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.interfaces import Clocks, Worker
+from runstate_cluster.storage.crash_recovery import SnapshotResources
 from runstate_cluster.storage.record_reader import RecordReader
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import SnapshotMeta, encode_meta
-from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 
 CHUNK = failpoints.declare("transfer.chunk", "the leader is about to read a snapshot chunk for a follower")
 
@@ -53,32 +51,26 @@ class SnapshotSender:
     Args:
         snapshot: Returns the current snapshot.
         log_bytes: Returns the total size of the commands applied since startup.
-        schedule: Schedules an iteration of the Raft loop.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        outbox: Outbox,
+        context: RaftContext,
         replication: Replication,
         snapshot: Callable[[], Snapshot],
-        worker: Worker,
-        clocks: Clocks,
-        limits: SnapshotSettings,
-        points: failpoints.Failpoints,
+        resources: SnapshotResources,
         log_bytes: Callable[[], int],
-        schedule: Callable[[], None],
     ) -> None:
-        self._state = state
-        self._outbox = outbox
+        self._state = context.state
+        self._outbox = context.outbox
         self._replication = replication
         self._snapshot = snapshot
-        self._worker = worker
-        self._clocks = clocks
-        self._limits = limits
-        self._points = points
+        self._worker = resources.worker
+        self._clocks = context.clocks
+        self._limits = resources.limits
+        self._points = context.failpoints
         self._log_bytes = log_bytes
-        self._schedule = schedule
+        self._schedule = context.schedule
         self._running: dict[str, _Transfer] = {}
         self._opening: dict[str, int] = {}  # node ID -> transfer number, while its reader is being opened
         self._not_before: dict[str, float] = {}

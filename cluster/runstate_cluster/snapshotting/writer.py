@@ -11,15 +11,11 @@ have moved into or out of segments. The next transaction starts only after that.
 from collections import deque
 from collections.abc import Callable
 
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.fatal import Fatal
-from runstate_cluster.runtime.interfaces import Clocks
-from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.storage.crash_recovery import SnapshotResources
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import SnapshotError, SnapshotMeta
 from runstate_cluster.wal.records import REPLACE_NODE_ADVICE
-from runstate_statemachine.machine import Machine
 from runstate_statemachine.store import locators
 from runstate_statemachine.store.snapshot import FrozenState
 from runstate_statemachine.store.tables import Dirty
@@ -31,40 +27,33 @@ class SnapshotWriter:
     """Schedules incremental writes to the current snapshot.
 
     Args:
-        fatal: Stops the node if a record cannot be read from its segment.
         frozen: Called with the index of each freeze.
         written: Called when a write is durable.
-        schedule: Schedules an iteration of the Raft loop.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        machine: Machine,
+        context: RaftContext,
         snapshot: Snapshot,
         resources: SnapshotResources,
-        clocks: Clocks,
-        metrics: Metrics,
-        fatal: Fatal,
         frozen: Callable[[int], None],
         written: OnWritten,
-        schedule: Callable[[], None],
     ) -> None:
-        self._state = state
-        self._machine = machine
+        self._state = context.state
+        self._machine = context.machine
         self._worker = resources.worker
         self._limits = resources.limits
         self._has_room = resources.has_room
-        self._clocks = clocks
-        self._metrics = metrics
-        self._fatal = fatal
+        self._clocks = context.clocks
+        self._metrics = context.metrics
+        self._fatal = context.fatal
         self._on_frozen = frozen
         self._on_written = written
-        self._schedule = schedule
+        self._schedule = context.schedule
         self._use(snapshot)
         self.busy = False
         self._paused = self._closed = False
-        self._not_before = self._reorganize_at = clocks.monotonic() + self._limits.every_s
+        self._not_before = self._reorganize_at = context.clocks.monotonic() + self._limits.every_s
         self._queue: deque[tuple[FrozenState, int, int, bool]] = deque()
 
     def _use(self, snapshot: Snapshot) -> None:

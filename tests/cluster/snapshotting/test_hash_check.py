@@ -40,17 +40,16 @@ class Node:
             is_connected=lambda node_id: node_id in self.connected,
         )
         self.intake = SimpleNamespace(paused=False, append_alone=self.proposed.append)
+        context = SimpleNamespace(
+            state=self.engine,
+            outbox=SimpleNamespace(put=lambda *sent: self.sent.append(sent)),
+            quorum=Quorum(lambda: {"n1": 1, "n2": 2, "n3": 3}, "n1", 1),
+            clocks=SimpleNamespace(monotonic=lambda: 1000.0),
+            fatal=self.end,
+            is_active_leader=lambda: bool(self.engine.is_leader),
+        )
         self.contents = HashCheck(
-            cast(Any, self.engine),
-            cast(Any, SimpleNamespace(put=lambda *sent: self.sent.append(sent))),
-            Quorum(lambda: {"n1": 1, "n2": 2, "n3": 3}, "n1", 1),
-            cast(Any, self.intake),
-            self.end,
-            self.condemned.append,
-            lambda: bool(self.engine.is_leader),
-            self.tell_and_end,
-            60.0,
-            1000.0,
+            cast(Any, context), cast(Any, self.intake), self.condemned.append, self.tell_and_end, 60.0
         )
 
     def end(self, reason: str, error: BaseException | None = None) -> NoReturn:

@@ -137,17 +137,16 @@ class SegmentedNode:
             self.file.close()
             raise
         self._state = SimpleNamespace(applied_index=0, term_at=lambda _: 1)
-        self.writer = SnapshotWriter(
-            cast(Any, self._state),
-            self.machine,
-            self.snapshot,
-            self._resources,
-            cast(Any, SimpleNamespace(monotonic=lambda: self._now)),
-            self.metrics,
-            _stop,
-            frozen=lambda _: None,
-            written=lambda *_: None,
+        context = SimpleNamespace(
+            state=self._state,
+            machine=self.machine,
+            clocks=SimpleNamespace(monotonic=lambda: self._now),
+            metrics=self.metrics,
+            fatal=_stop,
             schedule=lambda: None,
+        )
+        self.writer = SnapshotWriter(
+            cast(Any, context), self.snapshot, self._resources, frozen=lambda _: None, written=lambda *_: None
         )
 
     def restart(self) -> None:

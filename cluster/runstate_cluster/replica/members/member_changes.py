@@ -10,13 +10,11 @@ therefore at most one change behind its log, and the quorums of any two leaders 
 """
 
 import logging
-from collections.abc import Callable
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.leadership_transfer import LeadershipTransfer
 from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
-from runstate_statemachine.machine import Machine
 from runstate_statemachine.membership.changes import drop_operation
 from runstate_statemachine.membership.replacement import promote_operation
 
@@ -28,29 +26,20 @@ log = logging.getLogger("cluster.admission")
 class MemberChanges:
     """Keeps at most one unapplied membership entry in the log.
 
-    Args:
-        max_lag_s: A learner is promoted only while it is less than about this far behind the commit index.
-        is_address_verified: Whether a learner responds at its address. Until then it is not promoted, because members
-            that must dial it could not connect.
+    A learner is promoted only while it is within about an election timeout of the commit index. It must also have
+    responded at its address, or members that must dial it could not connect.
     """
 
     def __init__(
-        self,
-        state: RaftState,
-        machine: Machine,
-        replication: Replication,
-        queue: ProposalQueue,
-        transfer: LeadershipTransfer,
-        max_lag_s: float,
-        is_address_verified: Callable[[str], bool],
+        self, context: RaftContext, replication: Replication, queue: ProposalQueue, transfer: LeadershipTransfer
     ) -> None:
-        self._state = state
-        self._machine = machine
+        self._state = context.state
+        self._machine = context.machine
         self._replication = replication
         self._queue = queue
         self._transfer = transfer
-        self._max_lag_s = max_lag_s
-        self._is_address_verified = is_address_verified
+        self._max_lag_s = context.max_timeout_s
+        self._is_address_verified = context.transport.is_address_verified
         self.reset()
 
     def reset(self) -> None:

@@ -6,13 +6,12 @@ then serve the cluster's status. The report is informational, and no decision de
 
 from typing import NamedTuple
 
-from runstate_cluster.raft.clocks import WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.messages import AppendEntries
 from runstate_cluster.raft.replication import NO_REPORT, ClusterReport, Replication
-from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.disk_monitor import DiskMonitor
 from runstate_cluster.replica.exhaustion import ExhaustionGuard
-from runstate_cluster.runtime.interfaces import Clocks, MemoryReading
+from runstate_cluster.runtime.interfaces import MemoryReading
 from runstate_cluster.runtime.metrics import Metrics
 
 REPORT_INTERVAL_S = 1.0
@@ -36,17 +35,11 @@ class MemberProgress:
     """Builds the report on the leader, and stores the latest one on a follower."""
 
     def __init__(
-        self,
-        state: RaftState,
-        replication: Replication,
-        disk_monitor: DiskMonitor,
-        guard: ExhaustionGuard,
-        wall_clock: WallClock,
-        clocks: Clocks,
+        self, context: RaftContext, replication: Replication, disk_monitor: DiskMonitor, guard: ExhaustionGuard
     ) -> None:
-        self._state = state
-        self._wall_clock = wall_clock
-        self._clocks = clocks
+        self._state = context.state
+        self._wall_clock = context.wall_clock
+        self._clocks = context.clocks
         self._replication = replication
         self._disk_monitor = disk_monitor
         self._guard = guard

@@ -12,10 +12,9 @@ connections. Votes are always counted against this node's own state.
 import logging
 from collections.abc import Callable, Mapping
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.replication import Replication
-from runstate_cluster.raft.state import RaftState
-from runstate_cluster.runtime.interfaces import MemberList, TransportPort
-from runstate_statemachine.machine import Machine
+from runstate_cluster.runtime.interfaces import MemberList
 
 EXCHANGE_S = 1.0
 # How long a node must be missing from the list before it counts as removed. A newer list can arrive in this time.
@@ -29,27 +28,23 @@ class PeerSet:
 
     Args:
         configured: The `peers` option. It stands in for the member list until the node has one that includes it.
-        incarnation: The incarnation of this node's data directory.
         joined_index: The index of the list by which this node joined, or 0. Earlier lists do not concern this node.
         on_removed: Called once when this node has been removed.
     """
 
     def __init__(
         self,
-        state: RaftState,
-        machine: Machine,
+        context: RaftContext,
         replication: Replication,
-        transport: TransportPort,
         configured: Mapping[str, str],
-        incarnation: int,
         joined_index: int,
         on_removed: Callable[[], None],
     ) -> None:
-        self._state = state
-        self._machine = machine
+        self._state = context.state
+        self._machine = context.machine
         self._replication = replication
-        self._transport = transport
-        self._incarnation = incarnation
+        self._transport = context.transport
+        self._incarnation = context.quorum.incarnation
         self._joined_index = joined_index
         self._on_removed = on_removed
         self._addresses = dict.fromkeys(configured, "")  # the members that the transport connects to
@@ -57,7 +52,7 @@ class PeerSet:
         self._exchange_at = 0.0
         self._removed_at: float | None = None  # when this node will count as removed
         self.is_leaving = False  # whether this node is being removed, or was
-        transport.member_lists = self
+        context.transport.member_lists = self
 
     def newest(self) -> MemberList:
         """Return the newest member list that this node knows."""

@@ -5,43 +5,26 @@ deadline passes, the leader proposes an empty one. At most one such entry is out
 internal error is blocking progress: the leader backs off exponentially up to a second, and counts `due_stalls`.
 """
 
-from collections.abc import Callable
-
-from runstate_cluster.raft.clocks import LeaseClock, WallClock
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.replica.schedulers.cron_scheduler import CronScheduler
-from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.metrics import Metrics
-from runstate_statemachine.machine import ApplyResult, Machine
+from runstate_statemachine.machine import ApplyResult
 
 MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 1.0
 
 
 class DeadlineProposer:
-    """Keeps time moving in the state machine while the cluster is idle.
+    """Keeps time moving in the state machine while the cluster is idle."""
 
-    Args:
-        is_active_leader: Whether this node is the leader and has applied its no-op entry.
-    """
-
-    def __init__(
-        self,
-        machine: Machine,
-        queue: ProposalQueue,
-        lease_clock: LeaseClock,
-        wall_clock: WallClock,
-        metrics: Metrics,
-        is_active_leader: Callable[[], bool],
-        points: Failpoints,
-    ) -> None:
-        self._machine = machine
+    def __init__(self, context: RaftContext, queue: ProposalQueue) -> None:
+        self._machine = context.machine
         self._queue = queue
-        self._lease_clock = lease_clock
-        self._wall_clock = wall_clock
-        self._metrics = metrics
-        self._cron = CronScheduler(machine, queue, points)
-        self._is_active_leader = is_active_leader
+        self._lease_clock = context.lease_clock
+        self._wall_clock = context.wall_clock
+        self._metrics = context.metrics
+        self._cron = CronScheduler(context.machine, queue, context.failpoints)
+        self._is_active_leader = context.is_active_leader
         self._not_before = float("-inf")
         self._backoff_s = 0.0
         self._outstanding = False

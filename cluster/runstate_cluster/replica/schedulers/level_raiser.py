@@ -5,10 +5,8 @@ A raise is a log entry, so every node first applies the earlier entries by their
 
 import logging
 
+from runstate_cluster.raft.context import RaftContext
 from runstate_cluster.raft.proposal_queue import ProposalQueue
-from runstate_cluster.raft.quorum import Quorum
-from runstate_cluster.runtime.interfaces import TransportPort
-from runstate_statemachine.machine import Machine
 from runstate_statemachine.membership.raising import operations_towards
 from runstate_statemachine.schema.log_entry import LOWEST_SERVED_LEVEL
 
@@ -18,13 +16,11 @@ log = logging.getLogger("cluster.core")
 class LevelRaiser:
     """Proposes the entries that raise the level, one at a time. `own_level` is the level that this node reports."""
 
-    def __init__(
-        self, machine: Machine, queue: ProposalQueue, quorum: Quorum, transport: TransportPort, own_level: int
-    ) -> None:
-        self._machine = machine
+    def __init__(self, context: RaftContext, queue: ProposalQueue, own_level: int) -> None:
+        self._machine = context.machine
         self._queue = queue
-        self._quorum = quorum
-        self._transport = transport
+        self._quorum = context.quorum
+        self._transport = context.transport
         self._own_level = own_level
         self.reset()
 
