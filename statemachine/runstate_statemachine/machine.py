@@ -280,13 +280,14 @@ class Machine:
             stored = stored_payloads.recall(context, *keyed)
             if stored is not None:
                 return Outcome(stored.status, "", stored.body, stored.index, stored.position, replayed=True)
-        found = (
-            None if declared.lookup is None else self._look_up(context, key, declared, self._decode(command, declared))
-        )
-        if found is not None:
-            return Outcome(200, "", _encode(found), context.index, context.position)
-        require_permission(key, declared)
-        request = self._decode(command, declared)
+        if declared.lookup is None:
+            require_permission(key, declared)
+            request = self._decode(command, declared)
+        else:
+            request = self._decode(command, declared)
+            if (found := self._look_up(context, key, declared, request)) is not None:
+                return Outcome(200, "", _encode(found), context.index, context.position)
+            require_permission(key, declared)
         new_work = not declared.urgent and command.actor != SYSTEM
         exempt = declared.when_full and context.feature_level >= 2
         guard = spaces.guard_if_full(context) if new_work and not exempt else None
