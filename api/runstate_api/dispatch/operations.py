@@ -60,7 +60,7 @@ async def wait_in_queue(
     """
     take, keyed = OPERATIONS[wait.take], decoded.idempotency is not None
     waiter, since = msgspec.json.decode(outcome.body), outcome.index
-    keeps_position = take.lookup is None and "ttlSeconds" in msgspec.json.decode(decoded.arguments)
+    keeps_position = take.lookup is None and decoded.request.ttl_seconds is not None
     until = call.wait_ends_at(decoded.wait_ms / 1000)
     call.waited = True
     with track_presence(call.connection, running) as presence, writes.registry.poll(presence, until) as poll:
@@ -140,26 +140,24 @@ class OperationEndpoint:
         self.decoder = decoder_for(declared)
         self._writes = writes
         self._payload_bytes_max = payload_bytes_max
-        self._server_fields = ServerFields(declared, writes.replica) if declared.server_fields else None
-        self._decode = self.decoder.request
+        self._server_fields = ServerFields(declared, writes) if declared.server_fields else None
 
     async def handle(self, call: Call) -> Outcome:
         writes, declared = self._writes, self.declared
         bytes_max = self._bytes_max(call)
         try:
-            decoded = self._read(call, bytes_max) if self._server_fields is None else await self._validate(call)
+            decoded = await self._validate(call, bytes_max)
         except ApiError:
             stored = await writes.authorizer.admit(call, declared)
             if stored is not None:
                 return stored
             if self._bytes_max(call) == bytes_max:
                 raise
-            decoded = await self._validate(call)  # this node had an outdated payload limit
+            decoded = await self._validate(call, self._bytes_max(call))  # this node had an outdated payload limit
         if not writes.authorizer.is_known(call, declared):
             await writes.authorizer.require(call, declared)
         if declared.lookup is not None:
-            arguments = accept_earlier(declared, call, decoded.arguments)
-            decoded = msgspec.structs.replace(decoded, arguments=arguments)
+            decoded = accept_earlier(declared, call, decoded)
         if (declared.lookup or declared.shortcut) and not self._closes_attempts(call, decoded):
             found = await self._serve_without_log(call, decoded)
             if found is not None:
@@ -185,28 +183,24 @@ class OperationEndpoint:
         """Return the outcome from the operation's lookup or shortcut, or None if it must be proposed."""
         writes, declared = self._writes, self.declared
         if declared.lookup is not None:
-            return await writes.look_up(declared, call, self._decode(decoded.arguments))
+            return await writes.look_up(declared, call, decoded.request)
         if declared.shortcut is not None and not call.ordered:
-            return await writes.take_shortcut(declared, call, self._decode(decoded.arguments))
+            return await writes.take_shortcut(declared, call, decoded.request)
         return None
-
-    async def _validate(self, call: Call) -> DecodedOperation:
-        decoded = self._read(call, self._bytes_max(call))
-        if self._server_fields is None:
-            return decoded
-        return msgspec.structs.replace(decoded, arguments=await self._server_fields.check(decoded.arguments))
 
     def _bytes_max(self, call: Call) -> int:
         return self._payload_bytes_max(call.space) if self.decoder.has_payload else PAYLOAD_BYTES_MAX
 
-    def _read(self, call: Call, bytes_max: int) -> DecodedOperation:
+    async def _validate(self, call: Call, bytes_max: int) -> DecodedOperation:
         if call.invalid is not None:
             raise call.invalid
         idempotency = call.idempotency()
         arguments, wait_ms = self.decoder.read(call.values, call.query, call.body, bytes_max)
         if wait_ms and call.connection is None:
             raise ApiError(VALIDATION_FAILED, "waitMs: must be 0 in a batch")
-        return DecodedOperation(idempotency, arguments, wait_ms)
+        if self._server_fields is not None:
+            arguments = await self._server_fields.check(arguments)
+        return DecodedOperation(idempotency, arguments, wait_ms, self.decoder)
 
     async def _run(self, call: Call, decoded: DecodedOperation, running: InFlightOperation | None) -> Outcome:
         """Execute a validated operation. `running` is set if it has an idempotency key."""
@@ -228,13 +222,13 @@ class OperationEndpoint:
     async def _execute(self, call: Call, decoded: DecodedOperation, running: InFlightOperation | None) -> Outcome:
         writes, declared = self._writes, self.declared
         if self._server_fields is not None:
-            return await self._server_fields.run(call, decoded.idempotency, decoded.arguments, writes.propose)
+            return await self._server_fields.run(call, decoded)
         if declared.park is not None:
             return await self._wait_parked(declared.park, call, decoded, running)
-        if self.name == "permits.acquire" and (waiter_id := self._decode(decoded.arguments).waiter_id) is not None:
-            await confirm_pool_waiter(writes, call, waiter_id)
+        if declared.confirms_waiter and decoded.request.waiter_id is not None:
+            await confirm_pool_waiter(writes, call, decoded.request.waiter_id)
         if declared.renews is not None and not call.hurried:
-            await writes.wait_to_renew(declared, call, self._decode(decoded.arguments))
+            await writes.wait_to_renew(declared, call, decoded.request)
         outcome = await writes.propose(declared, call, decoded.idempotency, decoded.arguments)
         if outcome.status == WAITING and declared.wait is not None:
             return await wait_in_queue(writes, declared.wait, call, decoded, outcome, running)
@@ -245,8 +239,7 @@ class OperationEndpoint:
     ) -> Outcome:
         """Run a parked operation. It is authorized on this node, because it reaches the log only when there is work."""
         writes, declared = self._writes, self.declared
-
-        request = self._decode(decoded.arguments)
+        request = decoded.request
 
         async def confirm() -> Outcome | None:
             stored = await writes.authorizer.admit(call, declared)

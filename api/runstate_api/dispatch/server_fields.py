@@ -11,15 +11,17 @@ import asyncio
 import json
 import secrets
 from base64 import b64encode
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from datetime import datetime
 from hashlib import sha256
 
 import msgspec
 
-from runstate_api.core.replica import Replica, TransportError
+from runstate_api.core.replica import TransportError
+from runstate_api.dispatch.proposals import WritePath
 from runstate_api.http.request import Call
+from runstate_api.validation.decoders import DecodedOperation
 from runstate_cluster.replica.schedulers import cron
 from runstate_statemachine.core.declarations import Operation
 from runstate_statemachine.machine import Outcome
@@ -29,9 +31,6 @@ from runstate_statemachine.schema.types import time_ms
 
 SECRET_BYTES = 32
 SECRET_PREFIX = "rsk_"
-_FIELDS = ("hash", "incarnation", "first_ms", "spoken", "connected", "peers")
-
-Propose = Callable[[Operation, Call, tuple[str, bytes] | None, bytes], Awaitable[Outcome]]
 
 
 class _CronFields(msgspec.Struct, rename="camel"):
@@ -48,12 +47,21 @@ _decode_cron = msgspec.json.Decoder(_CronFields).decode
 class ServerFields:
     """Generates the server fields of one declared operation."""
 
-    def __init__(self, declared: Operation, replica: Replica) -> None:
-        assert declared.server_fields[1:] in ((), ("offset_ms",)), declared.name
-        assert declared.server_fields[0] in _FIELDS, declared.name
+    def __init__(self, declared: Operation, writes: WritePath) -> None:
         self._declared = declared
-        self._replica = replica
+        self._replica = writes.replica
+        self._propose = writes.propose
         self._cron_lock = asyncio.Lock()
+        fillers = {
+            ("hash",): None,  # `run` generates it, because the response needs its secret
+            ("incarnation",): self._with_incarnation,
+            ("spoken",): self._with_levels,
+            ("connected",): self._with_connected,
+            ("peers",): self._with_peers,
+            ("first_ms",): self._with_first_time,
+            ("first_ms", "offset_ms"): self._with_first_time,
+        }
+        self._fill = fillers[declared.server_fields]
 
     async def check(self, arguments: bytes) -> bytes:
         """Return the arguments with their cron expression validated and normalized, which the state machine cannot do.
@@ -72,30 +80,20 @@ class ServerFields:
             return arguments
         return msgspec.json.encode(msgspec.json.decode(arguments, type=dict[str, msgspec.Raw]) | {"cron": expression})
 
-    async def run(
-        self, call: Call, idempotency: tuple[str, bytes] | None, arguments: bytes, propose: Propose
-    ) -> Outcome:
-        """Add the server field and propose the operation. For a new API key, add the secret to the first response."""
-        if self._declared.server_fields == ("incarnation",):
-            return await propose(self._declared, call, idempotency, self._with_incarnation(call, arguments))
-        if self._declared.server_fields == ("spoken",):
-            levels = {member.id: member.feature_level for member in self._replica.status().members}
-            supported = {name: level for name, level in levels.items() if level is not None}
-            return await propose(self._declared, call, idempotency, _add_field(arguments, "spoken", supported))
-        if self._declared.server_fields == ("connected",):
-            return await propose(self._declared, call, idempotency, await self._with_connected(call, arguments))
-        if self._declared.server_fields == ("peers",):
-            return await propose(self._declared, call, idempotency, await self._with_peers(call, arguments))
-        if "first_ms" in self._declared.server_fields:
-            return await propose(self._declared, call, idempotency, await self._with_first_time(call, arguments))
+    async def run(self, call: Call, decoded: DecodedOperation) -> Outcome:
+        """Add the server fields and propose the operation. For a new API key, add the secret to the first response."""
+        if self._fill is not None:
+            arguments = await self._fill(call, decoded.arguments)
+            return await self._propose(self._declared, call, decoded.idempotency, arguments)
         secret = SECRET_PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         hashed = b64encode(sha256(secret.encode()).digest()).decode()
-        outcome = await propose(self._declared, call, idempotency, _add_field(arguments, "hash", hashed))
+        arguments = _add_field(decoded.arguments, "hash", hashed)
+        outcome = await self._propose(self._declared, call, decoded.idempotency, arguments)
         if outcome.status >= 400 or outcome.replayed:
             return outcome
         return Outcome(outcome.status, "", _add_field(outcome.body, "key", secret), outcome.index, outcome.position)
 
-    def _with_incarnation(self, call: Call, arguments: bytes) -> bytes:
+    async def _with_incarnation(self, call: Call, arguments: bytes) -> bytes:
         (node_id,) = call.values
         if node_id not in self._replica.machine.member_ids():
             return arguments  # the state machine reports the unknown member
@@ -103,6 +101,10 @@ class ServerFields:
         if incarnation is None:
             raise ApiError(UNAVAILABLE, f"{node_id} is not connected to this node; start it, or use another node")
         return _add_field(arguments, "incarnation", incarnation)
+
+    async def _with_levels(self, call: Call, arguments: bytes) -> bytes:
+        levels = {member.id: member.feature_level for member in self._replica.status().members}
+        return _add_field(arguments, "spoken", {name: level for name, level in levels.items() if level is not None})
 
     async def _with_connected(self, call: Call, arguments: bytes) -> bytes:
         await self._replica.read(call.deadline)  # bring this node's member list up to date

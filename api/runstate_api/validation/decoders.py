@@ -7,6 +7,7 @@ payloads are compact. A failure is VALIDATION_FAILED, with a message that names 
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -18,7 +19,6 @@ from runstate_api.validation.error_messages import bounds, decode_body, format_v
 from runstate_api.validation.payloads import compact_payload
 from runstate_api.validation.request_types import WAITS, Path, base_types, partial_struct, payload_paths
 from runstate_statemachine.core.declarations import Operation, Query
-from runstate_statemachine.primitives.tasks import application_events
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import NULL, PAYLOAD_BYTES_MAX
 
@@ -28,7 +28,7 @@ _BOOLEANS = {"true": True, "false": False}
 _encode = msgspec.json.Encoder().encode
 
 
-class DecodedOperation(msgspec.Struct, frozen=True):
+class DecodedOperation(msgspec.Struct, frozen=True, dict=True):
     """A validated call of an operation.
 
     Attributes:
@@ -40,6 +40,12 @@ class DecodedOperation(msgspec.Struct, frozen=True):
     idempotency: tuple[str, bytes] | None
     arguments: bytes
     wait_ms: int
+    decoder: OperationDecoder
+
+    @cached_property
+    def request(self) -> Any:
+        """The arguments as the declared type. Most operations are proposed without it. Raises VALIDATION_FAILED."""
+        return self.decoder.request(self.arguments)
 
 
 class OperationDecoder:
@@ -60,7 +66,7 @@ class OperationDecoder:
         self._decode = msgspec.json.Decoder(self.body_type).decode
         self._decode_request = msgspec.json.Decoder(declared.request).decode
         self._payloads = payload_paths(self.body_type)
-        self._is_event = declared.request is application_events.EmitEvent
+        self._check_payload = declared.check_payload if isinstance(declared, Operation) else None
         self.has_payload = bool(self._payloads)
         self._waits = [(name, most) for name, most in WAITS.items() if name in self.body_type.__struct_fields__]
         optional = {field.encode_name for field in msgspec.structs.fields(declared.request) if not field.required}
@@ -78,9 +84,9 @@ class OperationDecoder:
         decoded: Any = decode_body(self._decode, body, self._bounds)
         if not body.isascii():
             _require_utf_8(body)
-        if self._is_event and decoded.payload is not UNSET:  # the general limit of payloads would mislead
+        if self._check_payload is not None and decoded.payload is not UNSET:
             self._compact(decoded, BODY_BYTES)
-            application_events.require_small(bytes(decoded.payload))
+            self._check_payload(bytes(decoded.payload))
         elif self._payloads:
             self._compact(decoded, payload_bytes_max)
         wait_ms = self._clamp(decoded) if self._waits else 0

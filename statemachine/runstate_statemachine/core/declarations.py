@@ -69,8 +69,8 @@ class Wait:
     always with `leave=True`.
 
     The operation's return type must include a `WaitingResponse`. A retry with the same idempotency key replays the 202
-    and resumes at the same position. If the request has `ttl_seconds`, the client receives the 202 on timeout and keeps
-    its position.
+    and resumes at the same position. If the request sets `ttl_seconds`, the client receives the 202 on timeout and
+    keeps its position.
 
     Attributes:
         take: The name of the operation that completes or abandons the wait.
@@ -162,6 +162,10 @@ class Operation:
             local state has a response, the permissions are the operation's own, and the apply loop never calls it.
         renews: Marks a renewal. Returns its `Lease`, from which a node decides whether it can wait for others.
             It may raise or return None if there is none. The apply loop never calls it.
+        confirms_waiter: The request's `waiter_id` can name a pool waiter. Its client is evidently connected, so a node
+            first confirms that waiter if it is being probed.
+        check_payload: Raises if the compact `payload` is too large. A node calls it instead of applying the space's
+            limit, whose error would name a size that the operation does not accept.
         items_field: The list in the response of a bulk operation. Each of its items counts against API rate limits.
         since: The feature level that introduced the operation.
         later_fields: The feature level of each request field that was added later. These fields need defaults. A nested
@@ -193,6 +197,8 @@ class Operation:
     lookup: Callable[[Any, Any], Response | None] | None = None
     shortcut: Callable[[Any, Any], Response | None] | None = None
     renews: Callable[[Any, Any], Any] | None = None
+    confirms_waiter: bool = False
+    check_payload: Callable[[bytes], None] | None = None
     items_field: str = ""
     since: int = 1
     later_fields: Mapping[str, int] = field(default_factory=dict)
@@ -218,6 +224,8 @@ class Options(TypedDict, total=False):
     lookup: Callable[[View, Any], Response | None]
     shortcut: Callable[[View, Any], Response | None]
     renews: Callable[[View, Any], Any]
+    confirms_waiter: bool
+    check_payload: Callable[[bytes], None]
     items_field: str
     since: int
     later_fields: Mapping[str, int]
@@ -237,6 +245,7 @@ class Query:
         skip: Advances a request from `again` past the entries up to an index, which touched none of its topics.
         routine: The SDKs send it in the background, and no caller waits for it. It shares a ReadIndex with other
             routine work. As a long poll, it gives way to all other requests at a node's limits.
+        confirms_waiter: As for an `Operation`, except that a node confirms the waiter after it has run the query.
     """
 
     name: str
@@ -254,6 +263,7 @@ class Query:
     routine: bool
     doc: str
     handle: Callable[[Any, Any], Response]
+    confirms_waiter: bool = False
 
 
 OPERATIONS: dict[str, Operation] = {}
@@ -329,6 +339,7 @@ def query(
     again: Callable[[Any, Any], Request] | None = None,
     skip: Callable[[View, Any, int], Any] | None = None,
     routine: bool = False,
+    confirms_waiter: bool = False,
 ) -> Callable[[Callable[[View, RequestT], ResponseT]], Callable[[View, RequestT], ResponseT]]:
     """Declare the decorated function as a query. `route` has the form "GET /path/{field}"."""
 
@@ -354,6 +365,7 @@ def query(
             routine=routine,
             doc=doc,
             handle=handle,
+            confirms_waiter=confirms_waiter,
         )
         return handle
 

@@ -129,6 +129,7 @@ ACQUIRE_EVENTS = ("grant.acquired", "grant.lapsed", "waiter.joined")
     errors=ACQUIRE_ERRORS,
     events=ACQUIRE_EVENTS,
     wait=Wait(take="permits.take", topic=_topic, resume=_resume),
+    confirms_waiter=True,
     later_fields=keyed.LATER_FIELDS | {"task_id": 8},
 )
 def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLine:

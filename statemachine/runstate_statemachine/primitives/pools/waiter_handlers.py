@@ -118,6 +118,7 @@ def _topics(view: View, request: GetWaiter) -> Sequence[Topic]:
     errors=(NOT_FOUND,),
     topics=_topics,
     settled=lambda response: response.state != WAITING,
+    confirms_waiter=True,
 )
 def get(view: View, request: GetWaiter) -> PermitWaiterView:
     """Get the state of a pool waiter. With `waitMs`, waits while it is WAITING."""

@@ -38,7 +38,7 @@ class EventEmitted(Response, frozen=True):
     event_id: str
 
 
-def require_small(data: bytes) -> None:
+def _require_small(data: bytes) -> None:
     """Raise VALIDATION_FAILED if an event's compact data exceeds its limit."""
     if len(data) > DATA_BYTES_MAX:
         raise ApiError(
@@ -54,6 +54,7 @@ def require_small(data: bytes) -> None:
     when_full=True,
     audit=Audit.NONE,
     errors=(NOT_FOUND, STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
+    check_payload=_require_small,
     since=3,
 )
 def emit(context: Context, request: EmitEvent) -> EventEmitted:
@@ -66,7 +67,7 @@ def emit(context: Context, request: EmitEvent) -> EventEmitted:
     data = b"{}" if request.payload is UNSET or request.payload == NULL else bytes(request.payload)
     if not data.startswith(b"{"):
         raise ApiError(VALIDATION_FAILED, 'payload: must be a JSON object, such as {"done": 3}')
-    require_small(data)
+    _require_small(data)
     if (request.message_id is None) != (request.token is None):
         raise ApiError(VALIDATION_FAILED, "token: must be given together with messageId")
     run, message = runs.require_active(context, request.scope_id), None
