@@ -12,16 +12,19 @@ collide with a JSON argument. For arguments of any other type, the caller suppli
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 import enum
+import functools
 import hashlib
 import json
 import math
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from json.encoder import encode_basestring
 from pathlib import PurePath, PureWindowsPath
 from typing import Any
 from uuid import UUID
@@ -32,12 +35,16 @@ NAME_CHARACTERS = 256
 KEY_CHARACTERS = 255  # limit on the string that a `key=` function returns
 # Metadata for a field of the SDK's dataclasses that is part of a key only if it is set. Stored keys depend on this.
 OMIT_NONE = "runstate_omit_none"
+DICTS: tuple[type[dict[Any, Any]], ...] = (dict, getattr(builtins, "frozendict", dict))  # from Python 3.15
 
 _REMEDY = "pass key= to identify the call"
 _EXACT_MAX = 2**53
 _NESTING = 900  # close to the depth that Python's own JSON encoder supports
 _TAG_DEPTH = 8  # a tagged value counts as this many levels, because it takes more stack frames
+_NUMPY_KINDS = {"b": bool, "i": int, "u": int, "f": float}
 _SURROGATES = {code: f"\\u{code:04x}" for code in range(0xD800, 0xE000)}
+_PLAIN = frozenset((str, int, float, bool, type(None), list, dict))
+_ROW_NAMES = 64
 _PLAIN_DEPTH = 16  # bounds how often `_is_plain` visits a value
 _PLAIN_FLOAT_MIN = 1e-4  # Python writes a smaller float with an exponent, and JavaScript may not
 _write_plain = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True, check_circular=False).encode
@@ -98,40 +105,43 @@ def canonical_json(value: Any) -> str:
     Raises:
         ConfigError: Part of the value has an unsupported type. The message gives its path, such as `$[0].when`.
     """
-    return "".join(_encode(value, "$", 0))
+    return _encode(value, "$", 0)
 
 
-def _encode(value: Any, path: str, depth: int) -> Iterator[str]:
+def _encode(value: Any, path: str, depth: int) -> str:
     if depth > _NESTING:
         raise ConfigError(
             f"{path[:80]}…: cannot compute a key from a value nested over {_NESTING} levels deep; {_REMEDY}"
         )
-    match value:
-        case _ if isinstance(value, str) or _is_plain(value, min(_PLAIN_DEPTH, _NESTING - depth)):
-            yield _text(value)
-        case int() | float():
-            yield _number(value, path)
-        case list() | tuple():
-            yield "["
-            for index, item in enumerate(value):
-                if index:
-                    yield ","
-                yield from _encode(item, f"{path}[{index}]", depth + 1)
-            yield "]"
-        case _:
-            fields = _fields(value)
-            if fields is None:
-                yield _tagged(value, path, depth)
-            elif all(isinstance(name, str) for name in fields):
-                yield from _object(fields, path, depth)
-            else:
-                yield _unordered("dict", fields.items(), path, depth)
+    kind = type(value)
+    if kind is str and value.isascii():
+        return encode_basestring(value)
+    if (kind is int or kind is float) and _is_plain(value, 0):
+        return repr(value)
+    if kind is datetime and depth + _TAG_DEPTH <= _NESTING:  # rows often have one, and `_tagged` is slower
+        return f'datetime("{value.isoformat()}")'
+    if isinstance(value, str) or _is_plain(value, min(_PLAIN_DEPTH, _NESTING - depth)):
+        return _text(value)
+    if isinstance(value, (int, float)):
+        return _number(value, path)
+    if isinstance(value, (list, tuple)):
+        items = [_encode(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(value)]
+        return f"[{','.join(items)}]"
+    fields = _fields(value)
+    if fields is None:
+        return _tagged(value, path, depth)
+    if (names := _names(*fields)) is None:
+        return _unordered("dict", fields.items(), path, depth)
+    items = [prefix + _encode(fields[name], f"{path}.{name}", depth + 1) for name, prefix in names]
+    return f"{{{','.join(items)}}}"
 
 
 def _is_plain(value: Any, levels: int) -> bool:
     """Return whether Python's own encoder, which is much faster, writes a value in canonical form."""
     kind = type(value)
     if kind is dict:
+        if not _PLAIN.issuperset(map(type, value.values())):  # the quickest way to find most others
+            return False
         for name in value:
             if type(name) is not str or not name.isascii():  # other names may sort differently in UTF-16
                 return False
@@ -140,7 +150,19 @@ def _is_plain(value: Any, levels: int) -> bool:
         return not value.is_integer() and _PLAIN_FLOAT_MIN <= abs(value) <= _EXACT_MAX
     elif kind is not list:
         return value is None or kind is bool or (kind is int and abs(value) <= _EXACT_MAX)
-    return levels > 0 and all(_is_plain(each, levels - 1) for each in value if type(each) is not str)
+    for each in value:
+        if type(each) is not str and not (levels > 0 and _is_plain(each, levels - 1)):
+            return False
+    return levels > 0
+
+
+def from_numpy(value: Any) -> Any:
+    """Return a number or a boolean of NumPy as Python's own, and any other value unchanged."""
+    numpy = sys.modules.get("numpy")
+    is_scalar = numpy is not None and isinstance(value, getattr(numpy, "generic", ()))
+    if is_scalar and value.dtype.kind in _NUMPY_KINDS:
+        return _NUMPY_KINDS[value.dtype.kind](value)
+    return value
 
 
 def stored_fields(value: Any) -> list[dataclasses.Field[Any]]:
@@ -150,7 +172,7 @@ def stored_fields(value: Any) -> list[dataclasses.Field[Any]]:
 
 
 def _fields(value: Any) -> Mapping[Any, Any] | None:
-    if isinstance(value, dict):
+    if isinstance(value, DICTS):
         return value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in stored_fields(value)}
@@ -203,6 +225,8 @@ def _tagged(value: Any, path: str, depth: int) -> str:
         case _ if isinstance(value, getattr(sys.modules.get("pydantic.networks"), "AnyUrl", ())):
             tag = "url"
             content = str(value)
+        case _ if (number := from_numpy(value)) is not value:
+            return canonical_json(number)
         case _:
             example = "for a method, key=lambda self, url: url" if path == "$[0]" else "such as key=lambda db, url: url"
             raise ConfigError(
@@ -210,11 +234,11 @@ def _tagged(value: Any, path: str, depth: int) -> str:
                 "It takes the same arguments and returns a string that covers everything the result depends on. "
                 'If the result does not depend on this argument, name its parameter instead, such as ignore=["db"]'
             )
-    return f"{tag}({''.join(_encode(content, path, depth + _TAG_DEPTH))})"
+    return f"{tag}({_encode(content, path, depth + _TAG_DEPTH)})"
 
 
 def _unordered(tag: str, members: Iterable[Any], path: str, depth: int) -> str:
-    return f"{tag}({','.join(sorted(''.join(_encode(each, f'{path}[]', depth + _TAG_DEPTH)) for each in members))})"
+    return f"{tag}({','.join(sorted(_encode(each, f'{path}[]', depth + _TAG_DEPTH) for each in members))})"
 
 
 def _decimal(value: Decimal) -> str:
@@ -226,12 +250,18 @@ def _decimal(value: Decimal) -> str:
     return f"{'-' * sign}{significant}e{exponent + len(digits) - len(significant)}" if significant else "0"
 
 
-def _object(fields: Mapping[Any, Any], path: str, depth: int) -> Iterator[str]:
-    yield "{"
-    for index, name in enumerate(sorted(fields, key=_code_units)):
-        yield f",{_text(name)}:" if index else f"{_text(name)}:"
-        yield from _encode(fields[name], f"{path}.{name}", depth + 1)
-    yield "}"
+def cached_for_rows[T](function: Callable[..., T]) -> Callable[..., T]:
+    """Cache a function of an object's names, because the rows of a list share them. Large objects are not kept."""
+    cached = functools.lru_cache(maxsize=64, typed=True)(function)
+    return lambda *names: cached(*names) if len(names) <= _ROW_NAMES else function(*names)
+
+
+@cached_for_rows
+def _names(*keys: Any) -> list[tuple[str, str]] | None:
+    """Return an object's names in order, each with the text before its value, or None if a key is no string."""
+    if not all(isinstance(key, str) for key in keys):
+        return None
+    return [(name, f"{_text(name)}:") for name in sorted(keys, key=_code_units)]
 
 
 def _code_units(text: str) -> bytes:

@@ -78,16 +78,20 @@ def full_name(named: type | FunctionType) -> str:
 
 def record_fields(value: Any) -> dict[str, Any] | None:
     """Return the fields of a dataclass, pydantic model or named tuple, or None for any other value."""
-    kind = type(value)
-    if dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    elif hasattr(kind, "model_fields"):
-        names = [*kind.model_fields, *(getattr(value, "model_extra", None) or ())]
-    elif isinstance(value, tuple) and hasattr(kind, "_fields"):
-        names = kind._fields
-    else:
+    kind: Any = type(value)
+    if (names := _field_names(kind)) is None:
         return None
-    return {name: getattr(value, name, None) for name in names}
+    extras = getattr(value, "__pydantic_extra__", None) if hasattr(kind, "__pydantic_extra__") else None
+    return {name: getattr(value, name, None) for name in (*names, *(extras or ()))}
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_names(kind: Any) -> tuple[str, ...] | None:
+    if dataclasses.is_dataclass(kind):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    if hasattr(kind, "model_fields"):
+        return tuple(kind.model_fields)
+    return kind._fields if issubclass(kind, tuple) and hasattr(kind, "_fields") else None
 
 
 def unwrap(function: Any) -> tuple[Any, list[Any], list[Any]]:

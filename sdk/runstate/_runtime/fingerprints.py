@@ -13,14 +13,16 @@ import hashlib
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, NamedTuple
 
 from runstate._runtime.definitions import Definition, full_name, record_fields
 from runstate.errors import ConfigError
-from runstate.keys import canonical_json
+from runstate.keys import DICTS, cached_for_rows, canonical_json, from_numpy
 
 _FORMAT = "py1"
 _KEY_CHARACTERS = 512
+_PRIMITIVES = frozenset((str, int, float, bool, type(None)))
 
 
 class Fingerprint(NamedTuple):
@@ -131,10 +133,23 @@ def _records(arguments: list[Any]) -> tuple[_Findings, _Findings]:
     pending: list[tuple[Any, str, bool, dict[int, Any], _Findings]] = [(arguments, "", False, {}, records)]
     while pending:
         value, path, in_record, parents, found = pending.pop()
+        if (kind := type(value)) in _PRIMITIVES:  # most values, which need none of the tests below
+            if in_record:
+                found.details.append([path, _plain(value) if kind is float else value])
+            continue
+        if kind is datetime:
+            if in_record:
+                typed.details.append([path, canonical_json(value)])
+            continue
+        if kind is list and _PRIMITIVES.issuperset(map(type, value)):
+            if in_record:
+                found.details.extend([path + step, _plain(value[at])] for at, step in _steps(*range(len(value)))[::-1])
+            continue
+        value = from_numpy(value)
         if isinstance(value, enum.Enum):  # the key of an IntEnum or a StrEnum is only its value
             typed.details.append([path, "enum", type(value).__name__])
             typed.classes.append(type(value))
-        if value is None or isinstance(value, (str, int, float)):
+        if isinstance(value, (str, int, float)):
             if in_record:
                 found.details.append([path, _plain(value)])
             continue
@@ -143,10 +158,10 @@ def _records(arguments: list[Any]) -> tuple[_Findings, _Findings]:
         fields: Mapping[Any, Any] | None = record_fields(value)
         members: list[Any] = []
         if fields is not None:
-            found.details.append([path, "class", type(value).__name__])
-            found.classes.append(type(value))
+            found.details.append([path, "class", kind.__name__])
+            found.classes.append(kind)
             in_record = True
-        elif isinstance(value, dict):
+        elif isinstance(value, DICTS):
             fields = {_plain(name): item for name, item in value.items() if isinstance(name, (str, int))}
             members = [(name, item) for name, item in value.items() if not isinstance(name, (str, int))]
             members += [name for name in value if isinstance(name, enum.Enum)]
@@ -155,15 +170,21 @@ def _records(arguments: list[Any]) -> tuple[_Findings, _Findings]:
         elif isinstance(value, (set, frozenset)):
             fields, members = {}, list(value)
         else:
-            fields = {}
             if in_record and (text := _key_text(value)):
                 typed.details.append([path, text])
+            continue
         parents = {**parents, id(value): value}  # keeps temporary pairs alive, so that their IDs are not reused
-        pending += [(fields[name], f"{path}/{name!a}", in_record, parents, found) for name in sorted(fields, key=ascii)]
+        pending += [(fields[name], path + step, in_record, parents, found) for name, step in _steps(*fields)]
         if members:
             ordered = enumerate(sorted(members, key=lambda member: (_key_text(member), type(member).__name__)))
             pending += [(member, f"{path}/#{index}", in_record, parents, typed) for index, member in ordered]
     return records, typed
+
+
+@cached_for_rows
+def _steps(*names: Any) -> list[tuple[Any, str]]:
+    """Return names in order, each with what it adds to a path."""
+    return [(name, f"/{name!a}") for name in sorted(names, key=ascii)]
 
 
 def _key_text(value: Any) -> str:

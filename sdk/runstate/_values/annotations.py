@@ -18,9 +18,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from runstate._values import models, shapes
+from runstate._values import models, shapes, type_checking
 from runstate._values.scalars import is_scalar
 from runstate._values.shapes import ANY, Mismatch, Shape
+from runstate.keys import DICTS
 
 _SEQUENCES: dict[Any, type] = {
     **{kind: kind for kind in (list, set, frozenset, collections.deque)},
@@ -28,7 +29,7 @@ _SEQUENCES: dict[Any, type] = {
     **dict.fromkeys((abc.Set, abc.MutableSet), set),
 }
 _MAPPINGS: dict[Any, type] = {
-    **{kind: kind for kind in (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)},
+    **{kind: kind for kind in (*DICTS, collections.OrderedDict, collections.defaultdict, collections.Counter)},
     **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
 }
 _QUALIFIERS = ("Annotated", "Required", "NotRequired", "ReadOnly", "Final")
@@ -60,18 +61,22 @@ class Namespace:
     module: Mapping[str, Any]
     local: Mapping[str, Any]
     variables: Mapping[Any, Shape] = dataclasses.field(default_factory=dict)
+    imports: bool = False  # whether to import the names that the module imports only under TYPE_CHECKING
 
     def __getitem__(self, name: str) -> Any:
         # The names of `typing` are often imported only under TYPE_CHECKING.
         for names in (self.local, self.module, vars(builtins), vars(typing), {"typing": typing}):
             if name in names:
                 return names[name]
-        return _Undefined(name, (), {})
+        imported = type_checking.import_name(self.module, name) if self.imports else {}
+        return imported.get(name, _Undefined(name, (), {}))
 
 
 def compile_annotation(annotation: Any, namespace: Namespace) -> Shape:
     """Return the shape of an annotation. Raises Mismatch if it contains a class that can never be restored."""
-    return _Compiler(namespace).compile(annotation, namespace)
+    with suppress(Mismatch):  # a class that only the type checker needs may be one of those
+        return _Compiler(namespace, imports=True).compile(annotation, namespace)
+    return _Compiler(namespace, imports=False).compile(annotation, namespace)
 
 
 def own_annotations(owner: Any) -> Mapping[str, Any]:
@@ -87,8 +92,9 @@ def own_annotations(owner: Any) -> Mapping[str, Any]:
 
 
 class _Compiler:
-    def __init__(self, root: Namespace) -> None:
+    def __init__(self, root: Namespace, *, imports: bool) -> None:
         self._root = root
+        self._imports = imports
         self._known: dict[Any, Shape] = {}  # ends the recursion of recursive types
         self._in_model = False  # pydantic decides what the fields of a model may be
 
@@ -135,7 +141,7 @@ class _Compiler:
         if key not in self._known:
             self._known[key] = reference = shapes.Reference()
             try:
-                hint = eval(text, {}, typing.cast(Any, namespace))
+                hint = eval(text, {}, typing.cast(Any, dataclasses.replace(namespace, imports=self._imports)))
             except Exception as error:
                 reference.target = shapes.Unknown(f"the annotation {text!r} cannot be evaluated ({error}). Correct it")
             else:

@@ -20,6 +20,8 @@ _reported: set[tuple[str, str]] = set()
 
 def find_dropped(value: Any, data: Any, shape: shapes.Shape) -> set[tuple[str, str]]:
     """Return the type and the field of each part of `data` that was ignored when `value` was restored from it."""
+    if value is data or _is_own_form(value, data):
+        return set()
     if found := set(_dropped(value, data, shape)):
         with suppress(shapes.Mismatch, RecursionError):  # a class may write keys that it never reads
             found -= set(_dropped(value, Encoder(lossless=False).encode(value, "$"), shape))
@@ -33,6 +35,16 @@ def report_dropped(found: set[tuple[str, str]]) -> None:
         _reported.update(new)
     for kind, key in new:
         report(f"dropped the stored field {key!r:.80}, which {kind} lacks; deploy the code that reads a field first")
+
+
+def _is_own_form(value: Any, data: Any) -> bool:
+    """Return whether pydantic would write a model, or a list of models, as `data`. That is faster than a search."""
+    if type(value) is list and type(data) is list and len(value) == len(data):
+        return all(map(_is_own_form, value, data))
+    try:
+        return models.is_model(type(value)) and models.dump_model(value, by_alias=True, exclude_unset=True) == data
+    except Exception:  # a serializer can raise anything
+        return False
 
 
 def _dropped(value: Any, data: Any, shape: shapes.Shape, ignores: bool = False) -> Iterator[tuple[str, str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import functools
 import inspect
 import json
@@ -13,11 +14,22 @@ from typing import Any
 _ERRORS_SHOWN = 3
 
 
+@functools.lru_cache(maxsize=1024)
 def is_model(kind: type) -> bool:
     """Return whether pydantic validates and serializes this class."""
     if (kind.__module__, kind.__name__) == ("pydantic.main", "BaseModel"):
         return False
     return hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__pydantic_complete__")
+
+
+def is_record(value: Any) -> bool:
+    """Return whether a value is an instance of a model or a dataclass."""
+    return is_model(type(value)) or (hasattr(type(value), "__dataclass_fields__") and not isinstance(value, enum.Enum))
+
+
+def has_own_constructor(kind: type) -> bool:
+    """Return whether a model replaces `model_construct`, as those of OpenAI and Anthropic do to accept any reply."""
+    return any("model_construct" in vars(base) for base in kind.__mro__ if base.__module__ != "pydantic.main")
 
 
 def is_secret(kind: object) -> bool:
@@ -38,7 +50,25 @@ def field_values(value: Any) -> dict[str, Any]:
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(kind)}
     if not is_model(kind):
         return {}
-    return {**{name: vars(value).get(name) for name in model_fields(kind)}, **(value.model_extra or {})}
+    attributes = vars(value)
+    return {name: attributes.get(name) for name in model_fields(kind)} | (value.model_extra or {})
+
+
+def unset_fields(value: Any) -> list[str]:
+    """Return the fields of a model that `exclude_unset=True` leaves out."""
+    given = getattr(value, "__pydantic_fields_set__", None)
+    return [] if given is None else [name for name in model_fields(type(value)) if name not in given]
+
+
+def hidden_state(value: Any) -> dict[str, Any]:
+    """Return the private attributes of a record, and its other attributes that are neither fields nor caches."""
+    kind = type(value)
+    if has_own_constructor(kind):  # the client notes the ID of its request
+        return {}
+    fields = field_values(value)
+    attributes = getattr(value, "__dict__", {})
+    others = {name: each for name, each in attributes.items() if name not in fields and not hasattr(kind, name)}
+    return others | (getattr(value, "__pydantic_private__", None) or {})
 
 
 def names_by_key(kind: type) -> dict[str, str]:
@@ -92,10 +122,12 @@ def lost_field(kind: Any) -> str | None:
     return None
 
 
-def dump_model(value: Any, by_alias: bool) -> Any:
-    """Return a model's JSON form, without computed fields."""
+def dump_model(value: Any, by_alias: bool, mode: str = "json", exclude_unset: bool = False) -> Any:
+    """Return a model's JSON form, or with another `mode` the values of its fields. Both lack computed fields."""
     kind: Any = type(value)
-    return _adapter(kind).dump_python(value, mode="json", by_alias=by_alias, round_trip=True, warnings=False)
+    return _adapter(kind).dump_python(
+        value, mode=mode, by_alias=by_alias, exclude_unset=exclude_unset, round_trip=True, warnings=False
+    )
 
 
 def load_model(kind: Any, data: Any) -> Any:
@@ -106,6 +138,11 @@ def load_model(kind: Any, data: Any) -> Any:
         causes = [f"{'.'.join(map(str, each['loc'])) or 'value'}: {each['msg']}" for each in error.errors()]
         more = f"; and {len(causes) - _ERRORS_SHOWN} more" if len(causes) > _ERRORS_SHOWN else ""
         raise ValueError("; ".join(causes[:_ERRORS_SHOWN]) + more) from error
+
+
+def build_model(kind: Any, fields: Mapping[str, Any]) -> Any:
+    """Like `load_model`, for fields of which some are already restored."""
+    return _adapter(kind).validate_python(fields, **_name_options())
 
 
 @functools.lru_cache(maxsize=1024)

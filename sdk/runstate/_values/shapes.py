@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import enum
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from runstate._values.models import load_model
+from runstate._values import models
 from runstate._values.scalars import parse_scalar
+
+FACTORIES = (list, set, dict, int, float, str, Counter, deque)  # those of a `defaultdict` that can be restored
 
 
 class Mismatch(Exception):
@@ -26,11 +28,12 @@ class Mismatch(Exception):
 class Loader:
     """Restores one value.
 
-    is_form: returns whether the second argument is exactly the JSON form of the first.
+    is_form: returns whether the second argument is exactly the JSON form of the first. A third selects the form
+    without unset fields.
     choosing: whether a union is trying a member. Only then are JSON types checked.
     """
 
-    is_form: Callable[[Any, Any], bool]
+    is_form: Callable[..., bool]
     choosing: bool = False
 
     def load(self, shape: Shape, data: Any, path: str) -> Any:
@@ -70,6 +73,11 @@ class Shape:
     def validates(self) -> bool:
         """Whether data that does not fit is an error. It is not where `json.dumps` accepts the annotated type."""
         return any(isinstance(each, (Scalar, Choice, Model, Dataclass)) for each in self.walk())
+
+    @cached_property
+    def has_replies(self) -> bool:
+        """Whether it has a provider's model, which the provider's client builds without validating it."""
+        return any(isinstance(each, Model) and models.has_own_constructor(each.kind) for each in self.walk())
 
     def walk(self) -> Iterator[Shape]:
         seen, pending = {id(self)}, [self]
@@ -251,7 +259,10 @@ class Entries(Shape):
         }
         if len(entries) != len(data):
             raise Mismatch(f"{path}: two keys stand for the same value")
-        return defaultdict(None, entries) if self.kind is defaultdict else self.kind(entries)
+        if self.kind is not defaultdict:
+            return self.kind(entries)
+        factory = resolve(self.item).kind
+        return defaultdict(factory if factory in FACTORIES else None, entries)
 
     def _load_key(self, name: str, path: str, loader: Loader) -> Any:
         exact = Loader(loader.is_form, choosing=True)
@@ -313,7 +324,16 @@ class Model(Fields):
     """A pydantic model. pydantic restores it, so the shapes of its fields serve only to check a round trip."""
 
     def load(self, data: Any, path: str, loader: Loader) -> Any:
-        return load_model(self.kind, data)
+        try:
+            return models.load_model(self.kind, data)
+        except ValueError:
+            if loader.choosing or not (self.has_replies and isinstance(data, dict) and data.keys() & self.fields):
+                raise
+        if models.has_own_constructor(self.kind):
+            return self.kind.model_construct(**data)
+        replies = (name for name in data if self.part(name).has_replies)
+        parts = {name: loader.load(self.part(name), data[name], f"{path}.{name}") for name in replies}
+        return models.build_model(self.kind, data | parts)
 
 
 @dataclass(eq=False)
@@ -321,7 +341,7 @@ class Union(Shape):
     """A union. JSON has no type tags, so the data selects the member.
 
     A member that is a JSON type wins, because a JSON value must come back unchanged. Next is the first member whose
-    value has exactly this JSON form, and then the first that accepts the data.
+    value has exactly this JSON form, with or else without its unset fields, and then the first that accepts the data.
     """
 
     members: list[Shape]
@@ -355,7 +375,7 @@ class Union(Shape):
                     return value
                 accepted.append(value)
             if accepted:
-                return accepted[0]
+                return next((value for value in accepted if loader.is_form(value, data, True)), accepted[0])
         if not loader.choosing and any(_may_hold(member, data) for member in self.options):
             return data
         raise Mismatch(f"{path}: no member of the union fits: {'; '.join(problems):.600}")

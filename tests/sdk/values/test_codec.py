@@ -6,6 +6,7 @@ import json
 import pickle  # noqa: TID251
 import socket
 import warnings
+from builtins import frozendict
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -165,6 +166,8 @@ PAGE = Page(url="https://example.com/a", parent=Page(url="https://example.com"))
         (Mapping[tuple[int, UUID], Level], {(1, ID): Level.LOW}),
         (dict[Level, Point], {Level.LOW: Point(1)}),
         (Counter[int], Counter([1, 1])),
+        (defaultdict[str, list[int]], defaultdict(list, a=[1])),
+        (frozendict[int, date], frozendict({1: NOON.date()})),
         (defaultdict[str, date], defaultdict(None, a=NOON.date())),
         (Event, {"at": NOON, "id": ID}),
         (Pair, Pair(Decimal("1.50"))),
@@ -182,7 +185,7 @@ PAGE = Page(url="https://example.com/a", parent=Page(url="https://example.com"))
         (list[str] | list[Point], [Point(1)]),
         (Path | str, "a"),
         (Cat | Dog, Dog()),
-        (Cat | Kitten, Kitten()),
+        (Cat | Kitten, Kitten(age=0)),
         (list[Page], [PAGE]),
         (Aliased, Aliased(Both=datetime(2026, 3, 1), Read=3)),
         (Written, Written(value=3)),
@@ -203,7 +206,7 @@ def test_the_wire_form_is_plain_json():
     values = [NOON, timedelta(days=-1, seconds=1), Decimal("1.50"), b"\xff", {10, 9}, {1: Color.RED}, Pair(Decimal(1))]
     wire = ["2026-03-01T12:00:00Z", "-PT23H59M59S", "1.50", "/w==", [9, 10], {"1": "red"}, ["1", 1]]
     assert PLAIN.encode(values) == wire
-    assert PLAIN.encode(Aliased(Both=NOON)) == {"Both": "2026-03-01T12:00:00Z", "read": 0}
+    assert PLAIN.encode(Aliased(Both=NOON, Read=0)) == {"Both": "2026-03-01T12:00:00Z", "read": 0}
 
 
 def test_javascript_timestamps_are_read():
@@ -212,7 +215,8 @@ def test_javascript_timestamps_are_read():
 
 def test_a_named_time_zone_comes_back_as_its_offset_even_in_a_repeated_hour():
     value = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
-    assert round_trip(datetime, value).isoformat() == "2026-10-25T02:30:00+01:00"
+    with pytest.warns(UserWarning, match="time zone Europe/Berlin"):
+        assert round_trip(datetime, value).isoformat() == "2026-10-25T02:30:00+01:00"
 
 
 def test_a_field_that_the_constructor_does_not_take_is_restored():
@@ -270,6 +274,12 @@ CYCLE.append(CYCLE)
         (Shelter, Shelter(cat=Kitten()), r"\$\.cat: .* Kitten would come back as Cat"),
         (Shelter, Shelter(since=NOON), r"\$\.since: .* union"),
         (date, NOON, "not a valid date"),
+        (dict, {"a": {17: 30}}, r"\$\.a: the key 17 would come back as a string"),
+        (Any, {17: Decimal(30)}, "the key 17"),
+        (dict[int | str, int], {1: 1}, "the key 1"),
+        (Open, Open(meta={"a": {1: 2}}), "the key 1"),
+        (defaultdict[str, int], defaultdict(lambda: 1), "lose its factory"),
+        (Box[bytes], Box[bytes](item=b"\xff"), "ser_json_bytes"),
     ],
     ids=lambda each: f"{each!r:.30}",
 )
@@ -347,10 +357,9 @@ def test_json_against_a_typed_annotation_is_kept_as_a_result_and_refused_as_an_i
         input_codec(work).encode({"error": "gone"})
 
 
-@pytest.mark.parametrize(("annotation", "value"), [(int | Level, Level.LOW), (dict[int | str, int], {1: 1})])
-def test_an_ambiguous_union_only_warns_about_a_value_that_json_accepts(annotation, value):
+def test_an_ambiguous_union_only_warns_about_a_value_that_json_accepts():
     with pytest.warns(UserWarning, match="union"):
-        assert round_trip(annotation, value) == json.loads(json.dumps(value))
+        assert repr(round_trip(int | Level, Level.LOW)) == "1"
 
 
 def test_a_string_annotated_as_bytes_is_not_decoded_silently():

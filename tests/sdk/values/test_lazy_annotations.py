@@ -16,6 +16,7 @@ from runstate.verbs.once.call_keys import KeyMaker
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
+    from decimal import Decimal as Money
     from typing import Literal, NotRequired
 
     from pydantic_ai import RunContext
@@ -23,6 +24,12 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="added in Python 3.14")
 
 DAY, TEXT = date(2026, 3, 1), "2026-03-01"
+
+
+def test_a_class_that_is_imported_for_type_checking_is_restored():
+    def work(prices: list[Money]) -> None: ...
+
+    assert repr(input_codec(work).decode(["1.50"])) == "[Decimal('1.50')]"
 
 
 def test_names_that_are_imported_for_type_checking_do_not_hide_the_others():

@@ -26,6 +26,7 @@ from runstate._operations.durable.state.step_keys import key_fields, step_key
 from runstate._operations.durable.tries import after_error, ends_attempt, error_to_record, is_final, run_function
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime.reporting import report
+from runstate._values import tags
 from runstate.errors import DivergedError, NonRetryableError, StoppedError
 from runstate.keys import canonical_json, hash_args
 
@@ -45,7 +46,7 @@ class Step:
     Attributes:
         identity: Says which calls are alike.
         function: Does the work, given its idempotency key.
-        encode: Returns its result as JSON data.
+        encode: Returns its result as JSON data, which may be `Tagged`.
         retry_delay: Returns the seconds until the next try, given an error and the number of tries so far, or None.
         after_import: Corrects the JSON data of a result that has IDs, if an import has changed those.
         arguments: Those that identify it, by name.
@@ -95,7 +96,7 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     if step.sent_job is not None:
         with call.store.lock:
             routine.results.note_sent(step.sent_job(data), outcome)
-    return data
+    return tags.Tagged(data, body["types"]) if "types" in body else data
 
 
 def match(
@@ -247,12 +248,15 @@ async def _succeed(call: DurableCall, inner: DurableCall, step: Step, start: Rec
         raise call.interrupt()
     gate.raise_if_cut_short_by_cap(inner)
     try:
-        text = json.dumps(step.encode(value))
+        data, types = tags.split(step.encode(value))
+        text = json.dumps(data)
     except Exception as error:
         unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
         unstorable.__cause__ = error
         raise call.interrupt(unstorable) from None
     body = await stored_values.result_body(call, step.name, text)
+    if types is not None:
+        body["types"] = types
     if step.refer is not None and not call.store.has_room_for(body):
         body = {"value": json.dumps(step.refer(value)), "isReference": True}
     outcome = await _end(call, start, body | _describe_changes(call, step))

@@ -15,6 +15,7 @@ from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable.flows import Step
 from runstate._operations.durable.tries import ends_attempt
+from runstate._values import tags
 from runstate._values.codec import MESSAGE_DATA
 from runstate._values.encoding import serialize
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
@@ -168,11 +169,12 @@ class FakeRoutine:
         if key not in outcomes:
             value = await self._try_step(step, key)
             try:
-                outcomes[key] = json.dumps(step.encode(value))
+                outcomes[key] = json.dumps(tags.split(step.encode(value)))
             except Exception as error:
                 message = f"step {step.name!r} has run, but its result cannot be recorded: {error}"
                 raise NonRetryableError(message) from error
-        return json.loads(outcomes[key])
+        data, types = json.loads(outcomes[key])
+        return data if types is None else tags.Tagged(data, types)
 
     async def _try_step(self, step: Step, key: str) -> Any:
         tries = 0

@@ -85,8 +85,9 @@ def step(
 
     Unlike `once`, a step is no cache: two equal calls run twice. Outside a durable job, it is a plain call.
 
-    The result is stored as JSON, and restored from the return annotation. An exception is recorded with its class and
-    those arguments and attributes that are JSON. The caller gets the restored form the first time too.
+    The result is stored as JSON. Built-in types are restored from the record, and your own classes from the return
+    annotation. An exception is recorded with its class and those arguments and attributes that are JSON. The caller
+    gets the restored form the first time too.
 
     A replay also restores the lists and dictionaries that the step has changed in the arguments that identify it. Any
     other change to those arguments fails the job.
@@ -148,7 +149,7 @@ class _Steps:
         self.blocking = not is_async(function)
         self._function = function
         self._keys = keys
-        self._codec = result_codec(function, allows_lone_surrogates=True)
+        self._codec = result_codec(function, is_step=True)
         self._attempts = attempts
         self._backoff = backoff
         self._streams = streams

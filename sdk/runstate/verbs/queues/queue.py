@@ -567,11 +567,12 @@ class Queue(Generic[I, R]):
         if self.hook_of is not None:
             raise ConfigError(f"queue {self.name!r} gets its jobs from the cluster; to test it, use `testing.failure`")
         self.codecs.check()
-        data = self.codecs.input.encode(input)
+        accepts_losses = (job := JOB.get()) is not None and job.origin.may_send_lossy_inputs
+        data, whole = self.codecs.input.forms(input, accepts_losses=accepts_losses)
         if key is not None:
             identity = {"taskKey": job_keys.named_key(self.name, key), "inputHash": hash_args([data])}
         else:
-            identity = {"taskKey": self.settings.options.key_of(self.name, input, data)}
+            identity = {"taskKey": self.settings.options.key_of(self.name, input, whole)}
         return identity | self._keyed_by(is_named=key is not None), data
 
     def _keyed_by(self, *, is_named: bool) -> dict[str, str]:

@@ -82,6 +82,11 @@ class Origin:
         return self.format < 6
 
     @property
+    def may_send_lossy_inputs(self) -> bool:
+        """Whether it may have sent an input that JSON changes, such as a dict with integer keys."""
+        return self.format < 6
+
+    @property
     def lacks_facts(self) -> bool:
         """Whether it has no notes of its events, `once` results, timers and child runs."""
         return self.format < 6
