@@ -103,6 +103,9 @@ class KeyRules(Protocol):
     @property
     def shares_named_gathers(self) -> bool: ...
 
+    @property
+    def may_send_lossy_inputs(self) -> bool: ...
+
 
 class _CurrentKeyRules:
     """Those of a job without a history."""
@@ -110,6 +113,7 @@ class _CurrentKeyRules:
     keys_sends_by_input = False
     keys_once_by_arguments = False
     shares_named_gathers = False
+    may_send_lossy_inputs = False
 
 
 class JobContext:

@@ -29,7 +29,8 @@ _SEQUENCES: dict[Any, type] = {
     **dict.fromkeys((abc.Set, abc.MutableSet), set),
 }
 _MAPPINGS: dict[Any, type] = {
-    **{kind: kind for kind in (*DICTS, collections.OrderedDict, collections.defaultdict, collections.Counter)},
+    **{kind: kind for kind in DICTS},
+    **{kind: kind for kind in (collections.OrderedDict, collections.defaultdict, collections.Counter)},
     **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
 }
 _QUALIFIERS = ("Annotated", "Required", "NotRequired", "ReadOnly", "Final")

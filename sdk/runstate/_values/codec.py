@@ -117,7 +117,7 @@ class Codec:
         try:
             value = LOADER.load(self._shape, data, "$")
             dropped = find_dropped(value, data, self._shape)
-            value = tags.apply(types and types.get(_TAGS), value)
+            value = tags.apply((types or {}).get(_TAGS), value)
         except (Mismatch, RecursionError) as problem:
             if self._annotation_is_wrong:
                 return data

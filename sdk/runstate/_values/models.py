@@ -14,7 +14,6 @@ from typing import Any
 _ERRORS_SHOWN = 3
 
 
-@functools.lru_cache(maxsize=1024)
 def is_model(kind: type) -> bool:
     """Return whether pydantic validates and serializes this class."""
     if (kind.__module__, kind.__name__) == ("pydantic.main", "BaseModel"):

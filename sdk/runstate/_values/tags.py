@@ -41,7 +41,7 @@ Node = dict[str, Any]
 # A subclass comes before its base class.
 _SCALARS = (datetime, date, time, timedelta, UUID, Decimal, Fraction, complex, bytes, bytearray)
 _PATHS = (Path, PurePosixPath, PureWindowsPath)
-_MAPPINGS = (defaultdict, Counter, OrderedDict, *DICTS)
+_MAPPINGS: tuple[type, ...] = (defaultdict, Counter, OrderedDict, *DICTS)
 _TYPES: dict[str, Any] = {kind.__name__: kind for kind in (*_SCALARS, *_PATHS, *_MAPPINGS, *COLLECTIONS, *FACTORIES)}
 
 

@@ -129,7 +129,7 @@ def test_a_result_is_restored_from_json():
     with testing.job():
         assert (restored := pay()) == receipt
         assert restored is not receipt
-        assert runstate.step(lambda: (1, 2), name="pair")() == [1, 2]
+        assert runstate.step(lambda: (1, 2), name="pair")() == (1, 2)
 
 
 def test_a_step_that_a_real_job_cannot_record_fails():

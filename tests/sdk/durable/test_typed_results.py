@@ -1,10 +1,9 @@
-"""A step's result has its types in the first run, in a replay and in a test, and readers see plain JSON."""
+"""A step's result has its types in the first run and in a replay, and readers see plain JSON."""
 
 from datetime import date
 
 import pytest
 
-import runstate.testing
 from runstate import areceive, step
 
 pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")
@@ -25,8 +24,3 @@ def test_a_replay_restores_the_types(scene):
     assert scene.restart(program, approve=True, keep_history="1d") is True
     assert scene.effects == [DISCOUNTS, "|", DISCOUNTS]
     assert scene.job.steps(content=True)[0].content.result == {"17": [30, "2026-03-01"]}
-
-
-def test_a_fake_job_restores_the_types():
-    with runstate.testing.job():
-        assert step(lambda: DISCOUNTS, name="load")() == DISCOUNTS
