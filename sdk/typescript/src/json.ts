@@ -16,6 +16,8 @@ export interface Dialect {
   allowsLoneSurrogates: boolean;
   /** Returns what to write in place of a value. It sees each value before its members, including `undefined` ones. */
   replace?: (value: unknown) => unknown;
+  /** Returns the text for an instance of a class, if it has one. */
+  instance?: (value: object) => string | undefined;
 }
 
 export const WIRE: Dialect = {
@@ -61,7 +63,9 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
 
   function writeObject(object: object): string {
     if (Array.isArray(object)) return `[${Array.from(object, (item, index) => writeAt(index, item)).join(',')}]`;
-    if (!isPlainObject(object)) reject(`an instance of ${object.constructor?.name || 'a class'}`);
+    if (!isPlainObject(object)) {
+      return dialect.instance?.(object) ?? reject(`an instance of ${object.constructor?.name || 'a class'}`);
+    }
     const entries = Object.entries(object).filter(([, item]) => item !== undefined || dialect.replace);
     if (dialect.sortKeys) entries.sort(([a], [b]) => (a < b ? -1 : 1));
     return `{${entries.map(([name, item]) => `${writeString(name)}:${writeAt(name, item)}`).join(',')}}`;

@@ -5,7 +5,8 @@
  */
 
 import { createHash } from 'node:crypto';
-import { show } from './arguments.js';
+import { types } from 'node:util';
+import { isTemporal, show } from './arguments.js';
 import { ConfigError } from './errors.js';
 import { type Dialect, NotJson, stringify } from './json.js';
 
@@ -24,16 +25,22 @@ const CANONICAL: Dialect = {
   allowsLoneSurrogates: true,
 };
 
+/** A step's arguments can also have dates and times, as in a row from another step. No JSON value has their text. */
+export const WITH_TIMES: Dialect = {
+  ...CANONICAL,
+  instance: (value) => (types.isDate(value) || isTemporal(value) ? `time(${JSON.stringify(value)})` : undefined),
+};
+
 /** Serializes the arguments of a call as canonical JSON. Throws `NotJson`. */
 export function canonicalJson(args: unknown): string {
   return stringify(args, 'arguments', CANONICAL);
 }
 
 /** Returns the 32-digit hash of a list of arguments. Trailing `undefined` arguments do not count. */
-export function hashArguments(args: readonly unknown[]): string {
+export function hashArguments(args: readonly unknown[], dialect = CANONICAL): string {
   const given = args.slice(0, args.findLastIndex((argument) => argument !== undefined) + 1);
   try {
-    return hash(canonicalJson(given));
+    return hash(stringify(given, 'arguments', dialect));
   } catch (error) {
     if (!(error instanceof NotJson)) throw error;
     throw new ConfigError(`failed to compute a key: ${error.message}; pass JSON values, or set the key option`);

@@ -65,6 +65,10 @@ describe('a step that changes its arguments', { concurrency: true }, () => {
 
   const pay = step((order) => void (order.receipts = new Map()), { name: 'pay' });
 
+  it('loses the change of a date in place', () => {
+    assert.equal(replayed({ due: new Date(0) }, ({ due }) => due.setTime(1)).lost, 'arguments[0]["due"]');
+  });
+
   test('fails the job at once if a replay would lose one', async (s) => {
     const program = () => pay({}).then(() => s.act('ship'));
     assert.match(await s.run(program), /arguments\[0]\["receipts"] has changed while step 'pay' ran/);

@@ -151,3 +151,15 @@ for (const [place, text, objects] of [
     assert.deepEqual(content.result, { id: 17, text, createdAt: NOON });
   });
 }
+
+test('a step is identified by the dates and times in its arguments', async (scene) => {
+  const times = [NOON, new Date(NOON), new Date(0), Temporal.PlainDate.from('2027-01-08')];
+  const remind = step((name, { due }) => (scene.effects.push(name), due), { name: 'remind' });
+  const program = async () => {
+    const order = scene.again ? times.toReversed() : times;
+    const results = await Promise.all(order.map((due) => remind('pay', { due })));
+    return results.map((result, at) => result.constructor === order[at].constructor && `${result}` === `${order[at]}`);
+  };
+  assert.deepEqual(await scene.runTwice(program, { keepHistory: '1h' }), [true, true, true, true]);
+  assert.equal(scene.effects.length, times.length);
+});

@@ -116,7 +116,7 @@ describe('a step', () => {
       1,
     ],
     ['too large a result', 1, () => randomBytes(13 << 20).toString('base64'), /history is full/, 1],
-    ['an argument that is not JSON', new Date(), () => 1, /step 'tool': failed to compute a key/, 0],
+    ['an argument that is not JSON', new Map(), () => 1, /step 'tool': failed to compute a key/, 0],
   ]) {
     test(`fails the job with ${what}, although its caller catches errors`, async (scene) => {
       const tool = step(() => (scene.effects.push('ran'), result()), { name: 'tool' });

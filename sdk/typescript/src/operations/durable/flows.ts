@@ -1,8 +1,8 @@
 /** Replays or runs one step of a durable job. */
 
 import { DivergedError, NonRetryableError } from '../../errors.js';
-import { NotJson, parse } from '../../json.js';
-import { canonicalJson, hashArguments } from '../../keys.js';
+import { NotJson, parse, stringify } from '../../json.js';
+import { hashArguments, WITH_TIMES } from '../../keys.js';
 import { sleep } from '../../runtime/clock.js';
 import { describeError, redact } from '../../runtime/log.js';
 import { RetryLater } from '../consuming/delays.js';
@@ -118,7 +118,9 @@ function preview({ key, parts }: Step, { store, secrets }: Execution): string | 
   if (store.keepMs === undefined) return undefined;
   const shown = Object.entries(key === undefined ? (parts?.() ?? {}) : { key })
     .filter(([, value]) => value !== undefined)
-    .map(([name, value]) => `${name}=${shorten(redact(canonicalJson(value), secrets), ARGUMENT_CHARACTERS)}`);
+    .map(
+      ([name, value]) => `${name}=${shorten(redact(stringify(value, name, WITH_TIMES), secrets), ARGUMENT_CHARACTERS)}`,
+    );
   return shorten(shown.join(', '), PREVIEW_CHARACTERS) || undefined;
 }
 

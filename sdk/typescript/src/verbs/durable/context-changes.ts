@@ -2,7 +2,7 @@
 
 import { ConfigError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
-import { hashArguments } from '../../keys.js';
+import { hashArguments, WITH_TIMES } from '../../keys.js';
 import type { AnyFunction } from '../../operations/call-tracking.js';
 import type { Session } from '../../session/session.js';
 import { keyArguments } from '../wrapper.js';
@@ -77,10 +77,10 @@ export function identifyCall(
     const id = hashArguments(given);
     if (!(hasContext && 'recursionLimit' in (args[1] as object)) || isRecorded(id)) return { id, given };
   } catch (error) {
-    if (!(error instanceof ConfigError && (hasContext || readsOnlyInput(fn)))) throw error;
+    if (!(error instanceof ConfigError)) throw error;
   }
-  given = args.slice(0, 1);
-  return { id: hashArguments(given), given };
+  if (hasContext || readsOnlyInput(fn)) given = args.slice(0, 1);
+  return { id: hashArguments(given, WITH_TIMES), given };
 }
 
 function readData(context: unknown, path: string): unknown {

@@ -38,10 +38,12 @@ export function refuseChange(step: string, path: string): NonRetryableError {
 export class ChangedArguments {
   readonly #parts = new Map<string, { part: object; before: Map<string, unknown> }>();
   readonly #paths = new Map<unknown, string>();
+  readonly #dates: { path: string; date: Date; ms: number }[] = [];
 
   constructor(args: readonly unknown[]) {
     const pending = args.map((value, at): [string, unknown] => [`arguments[${at}]`, value]);
     for (const [path, part] of pending) {
+      if (types.isDate(part)) this.#dates.push({ path, date: part, ms: part.getTime() });
       if (!(Array.isArray(part) || isPlainObject(part)) || this.#paths.has(part)) continue;
       const before = entriesOf(part);
       this.#parts.set(path, { part, before });
@@ -53,7 +55,7 @@ export class ChangedArguments {
   /** Returns the fields of the outcome: the `changes`, and the paths of the entries whose changes are `lost`. */
   describe(): { changes: string | undefined; lost: string[] | undefined } {
     const changes: string[] = [];
-    const lost: string[] = [];
+    const lost = this.#changedDates();
     for (const { path, part, key, value } of this.#changes()) {
       const isRemoved = value === undefined && !(Array.isArray(part) && Number(key) < part.length);
       const text = tryJson(() => (isRemoved ? [path, key] : [path, key, this.#encode(value)]));
@@ -75,7 +77,7 @@ export class ChangedArguments {
   restore(outcome: Body, restored: Restored): string | undefined {
     const { changes = '[]', lost = [] } = outcome as ReturnType<ChangedArguments['describe']>;
     if (!(outcome.changes || outcome.lost)) return undefined;
-    const repeated = new Set<string>();
+    const repeated = new Set(this.#changedDates());
     for (const { path, part, key, value } of this.#changes()) {
       const written = restored.get(part);
       if (!written?.has(key) || written.get(key) !== value) repeated.add(pathOf(path, key));
@@ -89,6 +91,10 @@ export class ChangedArguments {
       restored.getOrInsert(part, new Map()).set(key, value);
     }
     return lost.find((path) => !repeated.has(path));
+  }
+
+  #changedDates(): string[] {
+    return this.#dates.filter(({ date, ms }) => !Object.is(date.getTime(), ms)).map(({ path }) => path);
   }
 
   /** Yields each entry that differs. One that was removed has no value. */

@@ -5,7 +5,7 @@
  * without storing a value. No match depends on these hashes.
  */
 
-import { hashArguments } from '../../../keys.js';
+import { hashArguments, WITH_TIMES } from '../../../keys.js';
 import type { HistoryRecord } from '../history/rules.js';
 
 /** The part that is named only if no other has changed. */
@@ -45,7 +45,7 @@ export interface Unmatched extends Made {
 /** Returns the hashes of a call's parts. */
 export function digest(call: Made): Record<string, string> {
   const parts = Object.entries(call.parts?.() ?? {}).filter(([, value]) => value !== undefined);
-  return Object.fromEntries(parts.map(([name, value]) => [name, hashArguments([value]).slice(0, 2)]));
+  return Object.fromEntries(parts.map(([name, value]) => [name, hashArguments([value], WITH_TIMES).slice(0, 2)]));
 }
 
 /** Returns how to retry a job that has acted on a failure. A retry from `step` would rely on work that was undone. */
