@@ -1,6 +1,6 @@
 """Run benchmark parts, and print their figures (`make bench`, `make bench-publish`).
 
-    python -m ops.bench [--quick | --publish] [PART ...]
+    python -m ops.bench [--quick | --publish] [PART ...] [--features NAME ...] [--interfaces NAME ...] [--against DIR]
 
 Exits with status 1 if a part fails or its control drifts. The other parts still run, and are still published.
 """
@@ -12,7 +12,10 @@ import sys
 import time
 import traceback
 from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
+from ops.bench.features.cases import FEATURES, INTERFACES
 from ops.bench.framework import machine, tables
 from ops.bench.framework.control import MAX_DRIFT
 from ops.bench.framework.figures import RejectedRun, Result
@@ -28,14 +31,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--quick", action="store_true", help="only check that the parts work, with small sizes")
     mode.add_argument("--publish", action="store_true", help="replace the parts' files in ops/docs/figures")
+    group = parser.add_argument_group("options of the part `features`")
+    for option, names in (("--features", FEATURES), ("--interfaces", INTERFACES)):
+        group.add_argument(option, nargs="+", choices=names, default=(), metavar="NAME", help=", ".join(names))
+    group.add_argument(
+        "--against",
+        type=lambda path: Path(path).resolve(),
+        metavar="DIR",
+        help="compare the large cases, or all cases of --features, with a checkout whose TypeScript SDK is built",
+    )
     options = parser.parse_args(arguments)
+    if options.publish and (options.features or options.interfaces):
+        parser.error("--publish replaces all figures of a part, so it takes neither --features nor --interfaces")
+    selection = {"features": options.features, "interfaces": options.interfaces, "against": options.against}
     if unknown := [part for part in options.parts if part not in PARTS]:
         parser.error(f"unknown part {unknown[0]!r}; choose from {', '.join(PARTS)}")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every restart would include compiling the server
     failed = []
     for part in options.parts or PARTS:
         try:
-            result = run_part(part, quick=options.quick)
+            result = run_part(part, quick=options.quick, **selection)
             if options.publish:
                 result.publish(PUBLISHED)
             elif not options.quick:
@@ -51,10 +66,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if failed else 0
 
 
-def run_part(part: str, *, quick: bool) -> Result:
-    """Run a part and print its figures."""
+def run_part(part: str, *, quick: bool, **selection: Any) -> Result:
+    """Run a part and print its figures. `selection` has further attributes of `Bench`."""
     print(f"{part}:", file=sys.stderr)
-    about, bench, began = machine.describe(), Bench(quick), time.monotonic()
+    about, bench, began = machine.describe(), Bench(quick, **selection), time.monotonic()
     figures = importlib.import_module(PARTS[part]).measure(bench)
     result = Result(part, about, quick, bench.versions, bench.control_ms, figures)
     print("\n\n".join(table(header, rows) for header, rows in tables.build(figures)))

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -92,21 +92,26 @@ def ready_worker(
         yield worker
 
 
-@contextmanager
 def start_program(
     module: str, role: str, arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None
-) -> Iterator[Program]:
+) -> AbstractContextManager[Program]:
     """Start one role of a module in `programs/`, and kill it on exit. Its first `read` waits until it is ready."""
+    command = [sys.executable, "-m", f"ops.bench.jobs.programs.{module}", role, *arguments]
+    return start_command(f"the {role} of {module}", command, environment)
+
+
+@contextmanager
+def start_command(name: str, command: Sequence[str], environment: Mapping[str, str] | None) -> Iterator[Program]:
+    """Start any program that replies to commands with lines of JSON, and kill it on exit."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(_CONFIGURATION)}
     variables = {**inherited, **(environment or {})}
-    command = [sys.executable, "-m", f"ops.bench.jobs.programs.{module}", role, *arguments]
-    with scratch_directory(role) as directory, (directory / "log").open("wb") as log:
+    with scratch_directory("program") as directory, (directory / "log").open("wb") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, cwd=ROOT, env=variables
         )
         with suppress(BrokenPipeError), process:
             try:
-                yield Program(f"the {role} of {module}", process, directory / "log")
+                yield Program(name, process, directory / "log")
             finally:
                 _kill_with_children(process)
 

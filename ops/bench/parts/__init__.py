@@ -9,6 +9,7 @@ PARTS = {
     "durable": "ops.bench.parts.durable",
     "streams": "ops.bench.streams.part",
     "service": "ops.bench.service.part",
+    "features": "ops.bench.features.part",
     "tasks": "ops.bench.parts.tasks",
     "claims": "ops.bench.parts.claims",
     "finished": "ops.bench.parts.finished",

@@ -4,11 +4,14 @@ from decimal import Decimal
 
 import pytest
 
+from chaos.harness.node_sdk import node_problem
 from chaos.testbed.llm_provider import Provider
 from ops.bench import overload, sizes
 from ops.bench.__main__ import run_part
+from ops.bench.features.cases import INTERFACES, USUAL
 from ops.bench.framework.figures import RejectedRun
 from ops.bench.framework.load import Load, UnexpectedResponse
+from ops.bench.framework.paths import ROOT
 from ops.bench.peers import etcd
 from ops.bench.peers.grpc_client import encode
 from ops.bench.peers.programs import MissingProgram, program
@@ -40,6 +43,23 @@ def test_a_quick_run_measures_every_system_but_cannot_be_published(part, program
 def test_calls_counts_the_log_operations_of_single_and_stacked_decorators():
     values = {figure.label: round(figure.value) for figure in run_part("calls", quick=True).figures}
     assert [values[f"Log operations of {case}"] for case in ("`@limit`", "all four, stacked")] == [1, 2]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("interface", INTERFACES)
+def test_features_runs_every_case_of_an_interface(interface):
+    if interface == "typescript" and (problem := node_problem()):
+        pytest.skip(problem)
+    figures = run_part("features", quick=True, interfaces=[interface], control=lambda: 1.0).figures
+    assert len({figure.step for figure in figures if figure.step}) == sum(interface in one.interfaces for one in USUAL)
+    assert all(figure.value > 0 for figure in figures)
+
+
+def test_features_compares_with_the_sdk_of_another_checkout():
+    result = run_part("features", quick=True, features=["failed"], interfaces=["sync_python"], against=ROOT)
+    cpu, reads = (figure for figure in result.figures if figure.peers)
+    assert cpu.label == "Client CPU: List 3 failed jobs (Python)"
+    assert result.about.commit.startswith(reads.peers[0].name)
 
 
 def test_finished_restarts_a_node_with_stored_results():

@@ -1,0 +1,1 @@
+"""The part `features`: each documented feature through each interface."""
