@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
@@ -19,7 +19,7 @@ _ROUNDS = 3
 _QUICK_SIZE = 3
 _TIMES = {"wall": "Time", "client": "Client CPU", "node": "Node CPU"}
 
-type Clients = Callable[[str, Path], Client]
+type Clients = Callable[[str, str], Client]  # by interface and side
 
 
 def measure(bench: Bench) -> list[Figure]:
@@ -27,8 +27,9 @@ def measure(bench: Bench) -> list[Figure]:
         node_sdk.ensure_built()
     peers = {_commit_of(bench.against): bench.against} if bench.against else {}
     with ExitStack() as stack:
-        clients = cache(lambda interface, checkout: stack.enter_context(start_client(interface, checkout)))
-        figures = _usual_figures(bench, clients, peers if bench.features else {})
+        checkouts = {OURS: ROOT, **peers}
+        clients = cache(lambda interface, name: stack.enter_context(start_client(interface, checkouts[name])))
+        figures = _usual_figures(bench, clients, peers if bench.features else ())
         for case in _selected(bench, LARGE):
             rounds = _run_case(bench, clients, case, peers)
             unit = "ms" if case.metric in _TIMES else ""
@@ -36,8 +37,8 @@ def measure(bench: Bench) -> list[Figure]:
     return figures
 
 
-def _usual_figures(bench: Bench, clients: Clients, peers: dict[str, Path]) -> list[Figure]:
-    """Return a row of the table for each case and interface, or else the comparisons of their CPU time."""
+def _usual_figures(bench: Bench, clients: Clients, peers: Collection[str]) -> list[Figure]:
+    """Return a row of the table for each case and interface, and a comparison of its CPU time with each peer."""
     figures = []
     for factor in (1,) if bench.quick else (1, 10):  # small sizes first, because a node keeps what the cases leave
         for usual in _selected(bench, USUAL):
@@ -63,13 +64,11 @@ def _selected(bench: Bench, cases: list[Case]) -> list[Case]:
     return selected
 
 
-def _run_case(bench: Bench, clients: Clients, case: Case, peers: dict[str, Path], warm_up: bool = False) -> Rounds:
+def _run_case(bench: Bench, clients: Clients, case: Case, peers: Collection[str], warm_up: bool = False) -> Rounds:
     """Set the case up in each of its interfaces and in each checkout, and let them take turns."""
     print(f"  {case.feature}, {case.size}:", file=sys.stderr)
     sides = {
-        f"{interface}, {name}": clients(interface, checkout)
-        for interface in case.interfaces
-        for name, checkout in {OURS: ROOT, **peers}.items()
+        f"{interface}, {name}": clients(interface, name) for interface in case.interfaces for name in (OURS, *peers)
     }
     for client in sides.values():
         client.program.ask(case.feature, case.size)
@@ -82,7 +81,7 @@ def _run_case(bench: Bench, clients: Clients, case: Case, peers: dict[str, Path]
     return rounds
 
 
-def _figure(rounds: Rounds, case: Case, interface: str, metric: str, unit: str, peers: dict[str, Path]) -> Figure:
+def _figure(rounds: Rounds, case: Case, interface: str, metric: str, unit: str, peers: Collection[str]) -> Figure:
     own = Rounds({name: rounds.sides[f"{interface}, {name}"] for name in (OURS, *peers)})
     return own.figure(_label(case, interface), metric, unit, peers=list(peers))
 

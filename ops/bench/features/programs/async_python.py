@@ -35,14 +35,14 @@ async def _time_calls(function: Callable[[Record], Awaitable[object]], size: int
             await function(item)
 
 
-async def _time_job(work: Callable[[], Awaitable[object]], *others: Queue) -> None:
+async def _time_job(work: Callable[[list[Record]], Awaitable[object]], size: int, *others: Queue) -> None:
     @runstate.agent(name())
-    async def agent(_: Record) -> None:
-        await work()
+    async def agent(items: list[Record]) -> None:
+        await work(items)
 
     async with serving(agent, *others):
         async for _ in arounds():
-            await agent.acall(record())
+            await agent.acall(records(size))
 
 
 async def send(size: int) -> None:
@@ -59,17 +59,17 @@ async def gather(size: int) -> None:
 
 async def subagents(size: int) -> None:
     agent = runstate.agent(name(), echo, concurrency=CONCURRENCY)
-    await _time_job(lambda: agent.agather(records(size)), agent)
+    await _time_job(agent.agather, size, agent)
 
 
 async def steps(size: int) -> None:
     step = runstate.step(echo, name=name())
 
-    async def work() -> None:
-        for item in records(size):
+    async def work(items: list[Record]) -> None:
+        for item in items:
             await step(item)
 
-    await _time_job(work)
+    await _time_job(work, size)
 
 
 def _conversation(turns: int) -> Callable[[], Awaitable[None]]:
@@ -89,7 +89,8 @@ def _conversation(turns: int) -> Callable[[], Awaitable[None]]:
 
 
 async def turns(size: int) -> None:
-    await _time_job(_conversation(size))
+    converse = _conversation(size)
+    await _time_job(lambda _: converse(), 1)
 
 
 async def resume(size: int) -> None:

@@ -25,11 +25,11 @@ def _time_calls(function: Callable[[Record], object], size: int) -> None:
             function(item)
 
 
-def _time_job(handler: Callable[[Record], object], *others: runstate.Queue[Record, Record]) -> None:
+def _time_job(handler: Callable[[list[Record]], object], size: int, *others: runstate.Queue[Record, Record]) -> None:
     agent = runstate.agent(name(), handler)
     with serving(agent, *others):
         for _ in rounds():
-            agent(record())
+            agent(records(size))
 
 
 def _time_resume(work: Callable[[], object]) -> None:
@@ -65,12 +65,12 @@ def gather(size: int) -> None:
 
 def subagents(size: int) -> None:
     agent = runstate.agent(name(), echo, concurrency=CONCURRENCY)
-    _time_job(lambda _: len(agent.gather(records(size))), agent)
+    _time_job(lambda items: len(agent.gather(items)), size, agent)
 
 
 def steps(size: int) -> None:
     step = runstate.step(echo, name=name())
-    _time_job(lambda _: len([step(item) for item in records(size)]))
+    _time_job(lambda items: len([step(item) for item in items]), size)
 
 
 def _conversation(turns: int) -> Callable[[], None]:
@@ -88,7 +88,7 @@ def _conversation(turns: int) -> Callable[[], None]:
 
 def turns(size: int) -> None:
     converse = _conversation(size)
-    _time_job(lambda _: converse())
+    _time_job(lambda _: converse(), 1)
 
 
 def resume(size: int) -> None:

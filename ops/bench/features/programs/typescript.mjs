@@ -98,9 +98,9 @@ async function waitUntilPaused(job) {
 const timeCalls = (call, size) => rounds(() => inOrder(records(size), call));
 const timeServed = (queue, work) => serving([queue], () => rounds(work));
 
-function timeJob(work, ...others) {
-  const agent = runstate.agent(name(), async () => void (await work()));
-  return serving([agent, ...others], () => rounds(() => agent(record())));
+function timeJob(work, size, ...others) {
+  const agent = runstate.agent(name(), async (items) => void (await work(items)));
+  return serving([agent, ...others], () => rounds(() => agent(records(size))));
 }
 
 const cases = {
@@ -124,15 +124,15 @@ const cases = {
 
   subagents(size) {
     const agent = runstate.agent(name(), echo, { concurrency });
-    return timeJob(() => agent.gather(records(size)), agent);
+    return timeJob((items) => agent.gather(items), size, agent);
   },
 
   steps(size) {
     const step = runstate.step(echo, { name: name() });
-    return timeJob(() => inOrder(records(size), step));
+    return timeJob((items) => inOrder(items, step), size);
   },
 
-  turns: (size) => timeJob(conversation(size)),
+  turns: (size) => timeJob(conversation(size), 1),
 
   async resume(size) {
     const converse = conversation(size);
