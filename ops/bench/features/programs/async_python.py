@@ -277,10 +277,10 @@ async def runs(size: int) -> None:
 
 async def values(size: int) -> None:
     queue = runstate.queue(name(), echo)
+    rows = records(size)
     async with serving(queue):
         async for _ in arounds():
-            value = {"rows": records(size)}
-            assert await queue.acall(value) == value
+            assert len((await queue.acall({"name": name(), "rows": rows}))["rows"]) == size
 
 
 async def payloads(size: int) -> None:

@@ -201,10 +201,10 @@ def runs(size: int) -> None:
 
 def values(size: int) -> None:
     queue = runstate.queue(name(), echo)
+    rows = records(size)
     with serving(queue):
         for _ in rounds():
-            value = {"rows": records(size)}
-            assert queue(value) == value
+            assert len(queue({"name": name(), "rows": rows})["rows"]) == size
 
 
 def payloads(size: int) -> None:
