@@ -1,7 +1,6 @@
 """Start the program of an interface with the SDKs of a checkout, and measure its rounds."""
 
 import os
-import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -56,7 +55,7 @@ def start_client(interface: str, checkout: Path) -> Iterator[Client]:
         if interface == "typescript":
             (directory / "node_modules").mkdir()
             (directory / "node_modules" / node_sdk.NAME).symlink_to(checkout / "sdk/typescript")
-            command = ["node", shutil.copy(Path(programs.__file__).with_name("typescript.mjs"), directory)]
+            command = ["node", str(Path(programs.__file__).with_name("typescript.mjs").copy_into(directory))]
         else:
             command = [sys.executable, "-m", f"{programs.__name__}.{interface}"]
         with start_command(f"the program {interface} of {checkout}", command, environment) as program:

@@ -75,7 +75,10 @@ def steps(size: int) -> None:
 
 def _conversation(turns: int) -> Callable[[], None]:
     client = inputs.meter().client(transport=inputs.provider())
-    search = runstate.step(lambda _: text(inputs.TOOL_RESULT_WORDS), name=name())
+
+    @runstate.step(name=name())
+    def search(arguments: str) -> str:
+        return text(inputs.TOOL_RESULT_WORDS)
 
     def converse() -> None:
         messages = [{"role": "user", "content": "Go."}]
@@ -122,7 +125,10 @@ def sse(size: int) -> None:
 
 
 def messages(size: int) -> None:
-    agent = runstate.agent(name(), lambda _: len([runstate.receive("note") for _ in range(size)]))
+    @runstate.agent(name())
+    def agent(_: Record) -> int:
+        return len([runstate.receive("note") for _ in range(size)])
+
     with serving(agent):
         for _ in rounds():
             job = agent.send(record())
@@ -132,7 +138,10 @@ def messages(size: int) -> None:
 
 
 def questions(size: int) -> None:
-    agent = runstate.agent(name(), lambda item: runstate.ask(item), concurrency=CONCURRENCY)
+    @runstate.agent(name(), concurrency=CONCURRENCY)
+    def agent(item: Record) -> bool:
+        return runstate.ask(item) is True
+
     with serving(agent):
         for _ in rounds():
             jobs = [agent.send(item) for item in records(size)]
