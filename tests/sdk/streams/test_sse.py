@@ -1,6 +1,7 @@
 """The formats of `sse`, and its responses from an in-memory server."""
 
 import asyncio
+import cProfile
 import json
 
 import aiohttp
@@ -33,6 +34,37 @@ def test_formats(case):
         text = encoder.fail(step["fail"]) if "fail" in step else encoder.encode(step.get("page"), step["at"])
         assert text == "".join(map(wire, step["events"]))
         assert encoder.due_at == step.get("due", encoder.due_at)
+
+
+def calls_to_resume(format, turns, *, is_reset):
+    """Count the function calls of a response to a page that has half of the turns. The last quarter arrives live."""
+    pieces, messages = [], [{"id": "u", "role": "user", "content": "Go"}]
+    for turn in range(turns):
+        part, call = f"m{turn}", f"c{turn}"
+        for id, kind, text in [
+            (part, "model", "Let me look."),
+            (f"{part}.0", "tool", json.dumps({"id": call, "arguments": "{}"})),
+            (f"{part}.0.result", "tool-result", json.dumps({"id": call, "result": "found"})),
+        ]:
+            fields = {"jobId": "tsk", "name": "search", "reset": False, "end": True}
+            pieces.append({"part": id, "kind": kind, "text": text, **fields})
+        if turn < turns // 2:
+            messages.append({"id": part, "role": "assistant", "content": "Let me look.", "toolCalls": [{"id": call}]})
+            messages.append({"id": f"{part}.0.result", "role": "tool", "toolCallId": call, "content": "found"})
+    stored = 3 * len(pieces) // 4
+    resets = [{**piece, "text": "", "reset": True} for piece in pieces if is_reset]
+    request = {"threadId": "t", "runId": "r", "messages": messages} if format == "ag-ui" else None
+    with cProfile.Profile() as profile:
+        encoder = sse.encoder_for(format, request)
+        for page in [pieces[:stored], *([piece] for piece in pieces[stored:]), resets]:
+            encoder.encode({"jobId": "tsk", "pieces": page, "more": False}, 0)
+    return sum(entry.callcount for entry in profile.getstats() if "runstate" in repr(entry.code))
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+@pytest.mark.parametrize("format", ["ag-ui", "ai-sdk"])
+def test_the_work_of_a_resumed_response_is_linear_in_its_turns(format, is_reset):
+    assert calls_to_resume(format, 200, is_reset=is_reset) < 5.5 * calls_to_resume(format, 40, is_reset=is_reset)
 
 
 def test_headers():

@@ -34,6 +34,7 @@ class AgUiEncoder(ChatEncoder):
         self._answered = [entry["interruptId"] for entry in request.get("resume") or ()]
         self._messages = Messages(request["messages"], request["runId"])
         self._growing: ChatPart | None = None
+        self._questions: dict[str, ChatPart] = {}
 
     def _apply(self, piece: Mapping[str, Any], job_id: str, now: float) -> None:
         if piece["part"] in self._answered and piece["part"] not in self._parts:
@@ -42,6 +43,8 @@ class AgUiEncoder(ChatEncoder):
                 if not part.is_native:
                     part.take()
         super()._apply(piece, job_id, now)
+        if piece["kind"] == "question":
+            self._questions[piece["part"]] = self._parts[piece["part"]]
 
     def _due_at(self, part: ChatPart) -> float:
         if not part.is_native:
@@ -57,7 +60,7 @@ class AgUiEncoder(ChatEncoder):
                 self._messages.compare(part)
 
     def _update(self, now: float) -> Iterator[str]:
-        questions = [part for part in self._parts.values() if part.kind == "question" and part.text]
+        questions = [part for part in self._questions.values() if part.text]
         yield from map(event, self._chunks(math.inf if questions else now))
         if questions and now < math.inf:  # a job that has failed keeps its questions for a retry
             self.has_ended = True

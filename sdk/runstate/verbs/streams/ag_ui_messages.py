@@ -22,7 +22,12 @@ class Messages:
         turn = max((at + 1 for at, message in enumerate(messages) if message.get("role") == "user"), default=0)
         self._earlier = messages[:turn]
         self._earlier_calls = {call["id"] for each in self._earlier for call in _calls_of(each)}
-        self._own = {message["id"]: dict(message) for message in messages[turn:]}
+        self._own: dict[str, Message] = {}
+        self._by_part: dict[str, dict[str, Message]] = {}  # the same messages
+        for message in messages[turn:]:
+            self._put(dict(message))
+        self._had_calls = {call["id"] for each in self._own.values() for call in _calls_of(each)}
+        self._had_results = {_answered_by(each) for each in self._own.values()}
         self._call_ids: dict[str, str] = {}  # by the IDs of the parts of tool calls and results
         self._open: tuple[ChatPart, Message] | None = None
         self._run_id = run_id
@@ -37,12 +42,7 @@ class Messages:
             return
         if (text := part.text or part.first["text"]) == "":
             return
-        call_id = self._call_id(part, text)
-        if part.kind == "tool":
-            calls = (call for message in self._own.values() for call in _calls_of(message))
-            has_it = any(call["id"] == call_id for call in calls)
-        else:
-            has_it = any(message.get("toolCallId") == call_id for message in self._own.values())
+        has_it = self._call_id(part, text) in (self._had_calls if part.kind == "tool" else self._had_results)
         part.sent = len(text) if has_it else 0
         part.is_withdrawn = has_it and not part.text
 
@@ -54,7 +54,7 @@ class Messages:
             yield from self._add_call(part)
         elif part.kind == "tool-result":
             result = {"toolCallId": self._call_id(part, text), "role": "tool", "content": json.loads(text)["result"]}
-            self._own[part.id] = {"id": part.id, **result}
+            self._put({"id": part.id, **result})
             yield {"type": "TOOL_CALL_RESULT", "messageId": part.id, **result}
         else:
             yield from self._add_text(part, text)
@@ -73,8 +73,8 @@ class Messages:
     def withdraw(self, parts: Sequence[ChatPart]) -> Iterator[Chunk]:
         """Take parts back. Only a snapshot does that."""
         yield from self.close()
+        self._remove(parts)
         for part in parts:
-            self._remove(part)
             part.sent = 0
             part.is_withdrawn = False
         # assistant-ui restores its latest message after a snapshot, and moves the last reasoning into the next message.
@@ -91,8 +91,7 @@ class Messages:
             count = len(self._holding(part))
             id = f"{part.id}@{count}" if count else part.id
             role = "reasoning" if part.kind == "reasoning" else "assistant"
-            self._own[id] = {"id": id, "role": role, "content": ""}
-            self._open = part, self._own[id]
+            self._open = part, self._put({"id": id, "role": role, "content": ""})
             if part.kind == "reasoning":
                 yield {"type": "REASONING_START", "messageId": id}
             yield {"type": f"{kind}_MESSAGE_START", "messageId": id, "role": role}
@@ -104,7 +103,7 @@ class Messages:
         id = self._call_id(part, part.text)
         function = {"name": part.first["name"], "arguments": json.loads(part.text)["arguments"]}
         parent_id = part.id.rpartition(".")[0]
-        parent = self._own.setdefault(parent_id, {"id": parent_id, "role": "assistant"})
+        parent = self._own.get(parent_id) or self._put({"id": parent_id, "role": "assistant"})
         parent["toolCalls"] = [*_calls_of(parent), {"id": id, "type": "function", "function": function}]
         yield {
             "type": "TOOL_CALL_START",
@@ -122,18 +121,31 @@ class Messages:
         return self._call_ids[part.id]
 
     def _holding(self, part: ChatPart) -> list[Message]:
-        return [message for id, message in self._own.items() if id.partition("@")[0] == part.id]
+        return [message for id, message in self._by_part.get(part.id, {}).items() if id in self._own]
 
-    def _remove(self, part: ChatPart) -> None:
-        call_id = self._call_ids.get(part.id)
+    def _put(self, message: Message) -> Message:
+        id = message["id"]
+        self._own[id] = message
+        self._by_part.setdefault(id.partition("@")[0], {})[id] = message
+        return message
+
+    def _remove(self, parts: Sequence[ChatPart]) -> None:
+        calls = {self._call_ids.get(part.id) for part in parts if part.kind == "tool"}
+        answered = {self._call_ids[part.id] for part in parts if part.id in self._call_ids}
         for message in list(self._own.values()):
-            if part.kind == "tool" and "toolCalls" in message:
-                message["toolCalls"] = [call for call in _calls_of(message) if call["id"] != call_id]
-            elif call_id is not None and message.get("toolCallId") == call_id:
+            if calls and "toolCalls" in message:
+                message["toolCalls"] = [call for call in _calls_of(message) if call["id"] not in calls]
+            elif _answered_by(message) in answered:
                 del self._own[message["id"]]
-        for message in self._holding(part):
+        for message in (each for part in parts for each in self._holding(part)):
             message["content"] = ""  # clients keep the reasoning that a snapshot omits
 
 
 def _calls_of(message: Message) -> list[Message]:
     return message.get("toolCalls") or []
+
+
+def _answered_by(message: Message) -> str | None:
+    """Return the ID of the call whose result a message is. A browser can send any value."""
+    call_id = message.get("toolCallId")
+    return call_id if isinstance(call_id, str) else None

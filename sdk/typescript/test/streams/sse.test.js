@@ -40,6 +40,34 @@ for (const { name, format, request, steps } of RESPONSES) {
   });
 }
 
+for (const format of ['ag-ui', 'ai-sdk']) {
+  it(`${format} visits each part and message of a resumed response a bounded number of times`, (t) => {
+    const values = t.mock.method(Map.prototype, 'values');
+    function visits(turns) {
+      const [pieces, messages] = [[], [{ id: 'u', role: 'user', content: 'Go' }]];
+      for (let turn = 0; turn < turns; turn++) {
+        const [part, id] = [`m${turn}`, `c${turn}`];
+        const fields = { jobId: 'tsk', name: 'search', reset: false, end: true };
+        pieces.push(
+          { part, kind: 'model', text: 'Let me look.', ...fields },
+          { part: `${part}.0`, kind: 'tool', text: JSON.stringify({ id, arguments: '{}' }), ...fields },
+          { part: `${part}.0.result`, kind: 'tool-result', text: JSON.stringify({ id, result: 'found' }), ...fields },
+        );
+        if (turn >= turns / 2) continue;
+        messages.push({ id: part, role: 'assistant', content: 'Let me look.', toolCalls: [{ id }] });
+        messages.push({ id: `${part}.0.result`, role: 'tool', toolCallId: id, content: 'found' });
+      }
+      const resets = pieces.map((piece) => ({ ...piece, text: '', reset: true }));
+      const live = pieces.splice(0.75 * pieces.length).map((piece) => [piece]);
+      values.mock.resetCalls();
+      const encoder = encoderFor(format, format === 'ag-ui' ? { threadId: 't', runId: 'r', messages } : undefined);
+      for (const page of [pieces, ...live, resets]) encoder.encode({ jobId: 'tsk', pieces: page, more: false }, 0);
+      return values.mock.calls.reduce((sum, call) => sum + call.this.size, 0);
+    }
+    assert.ok(visits(100) < 5.5 * visits(20));
+  });
+}
+
 it('has the headers of both formats', () => {
   assert.deepEqual(Object.entries(SSE_HEADERS), cases('streams', 'headers'));
 });

@@ -19,7 +19,11 @@ export interface Message {
 export class Messages {
   readonly #earlier: Message[];
   readonly #earlierCalls: Set<string>;
-  readonly #own: Map<string, Message>;
+  readonly #own = new Map<string, Message>();
+  /** The same messages. */
+  readonly #byPart = new Map<string, Map<string, Message>>();
+  readonly #hadCalls: Set<string>;
+  readonly #hadResults: Set<unknown>;
   /** By the IDs of the parts of tool calls and results. */
   readonly #callIds = new Map<string, string>();
   #open: { part: ChatPart; message: Message & { content: string } } | undefined;
@@ -30,7 +34,9 @@ export class Messages {
     const turn = messages.findLastIndex(({ role }) => role === 'user') + 1;
     this.#earlier = messages.slice(0, turn);
     this.#earlierCalls = new Set(callIdsOf(this.#earlier));
-    this.#own = new Map(messages.slice(turn).map((message) => [message.id, { ...message }]));
+    for (const message of messages.slice(turn)) this.#put({ ...message });
+    this.#hadCalls = new Set(callIdsOf([...this.#own.values()]));
+    this.#hadResults = new Set(this.#own.values().map(({ toolCallId }) => toolCallId));
     this.#runId = runId;
   }
 
@@ -46,10 +52,7 @@ export class Messages {
     }
     const text = part.text || part.first.text;
     if (text === '') return;
-    const callId = this.#callId(part, text);
-    const own = [...this.#own.values()];
-    const hasIt =
-      part.kind === 'tool' ? callIdsOf(own).includes(callId) : own.some(({ toolCallId }) => toolCallId === callId);
+    const hasIt = (part.kind === 'tool' ? this.#hadCalls : this.#hadResults).has(this.#callId(part, text));
     part.sent = hasIt ? text.length : 0;
     part.isWithdrawn = hasIt && part.text === '';
   }
@@ -62,7 +65,7 @@ export class Messages {
     } else if (part.kind === 'tool-result') {
       const { result: content } = JSON.parse(text) as { result: string };
       const result = { toolCallId: this.#callId(part, text), role: 'tool', content };
-      this.#own.set(part.id, { id: part.id, ...result });
+      this.#put({ id: part.id, ...result });
       yield { type: 'TOOL_CALL_RESULT', messageId: part.id, ...result };
     } else {
       yield* this.#addText(part, text);
@@ -81,8 +84,8 @@ export class Messages {
   /** Takes parts back. Only a snapshot does that. */
   *withdraw(parts: readonly ChatPart[]): Iterable<Chunk> {
     yield* this.close();
+    this.#remove(parts);
     for (const part of parts) {
-      this.#remove(part);
       part.sent = 0;
       part.isWithdrawn = false;
     }
@@ -105,7 +108,7 @@ export class Messages {
       const id = count > 0 ? `${part.id}@${count}` : part.id;
       const role = isReasoning ? 'reasoning' : 'assistant';
       this.#open = { part, message: { id, role, content: '' } };
-      this.#own.set(id, this.#open.message);
+      this.#put(this.#open.message);
       if (isReasoning) yield { type: 'REASONING_START', messageId: id };
       yield { type: `${kind}_MESSAGE_START`, messageId: id, role };
     }
@@ -117,7 +120,7 @@ export class Messages {
     const id = this.#callId(part, part.text);
     const called = { name: part.first.name, arguments: (JSON.parse(part.text) as { arguments: string }).arguments };
     const parentId = part.id.slice(0, part.id.lastIndexOf('.'));
-    const parent = this.#own.getOrInsert(parentId, { id: parentId, role: 'assistant' });
+    const parent = this.#own.get(parentId) ?? this.#put({ id: parentId, role: 'assistant' });
     parent.toolCalls = [...(parent.toolCalls ?? []), { id, type: 'function', function: called }];
     yield { type: 'TOOL_CALL_START', toolCallId: id, toolCallName: called.name, parentMessageId: parentId };
     yield { type: 'TOOL_CALL_ARGS', toolCallId: id, delta: called.arguments };
@@ -133,17 +136,26 @@ export class Messages {
   }
 
   #holding(part: ChatPart): Message[] {
-    return [...this.#own.values()].filter(({ id }) => id.split('@', 1)[0] === part.id);
+    return [...(this.#byPart.get(part.id)?.values() ?? [])].filter(({ id }) => this.#own.has(id));
   }
 
-  #remove(part: ChatPart): void {
-    const callId = this.#callIds.get(part.id);
+  #put(message: Message): Message {
+    this.#own.set(message.id, message);
+    this.#byPart.getOrInsert(message.id.split('@', 1)[0]!, new Map()).set(message.id, message);
+    return message;
+  }
+
+  #remove(parts: readonly ChatPart[]): void {
+    const idsOf = (some: readonly ChatPart[]): Set<unknown> =>
+      new Set(some.flatMap(({ id }) => this.#callIds.get(id) ?? []));
+    const calls = idsOf(parts.filter(({ kind }) => kind === 'tool'));
+    const answered = idsOf(parts);
     for (const message of this.#own.values()) {
-      if (part.kind === 'tool' && message.toolCalls)
-        message.toolCalls = message.toolCalls.filter(({ id }) => id !== callId);
-      else if (callId !== undefined && message.toolCallId === callId) this.#own.delete(message.id);
+      if (message.toolCalls) message.toolCalls = message.toolCalls.filter(({ id }) => !calls.has(id));
+      if (answered.has(message.toolCallId)) this.#own.delete(message.id);
     }
-    for (const message of this.#holding(part)) message.content = ''; // clients keep the reasoning that a snapshot omits
+    // Clients keep the reasoning that a snapshot omits.
+    for (const message of parts.flatMap((part) => this.#holding(part))) message.content = '';
   }
 }
 

@@ -26,6 +26,7 @@ export class AgUiEncoder extends ChatEncoder {
   readonly #state: object;
   readonly #answered: readonly string[];
   readonly #messages: Messages;
+  readonly #questions = new Set<ChatPart>();
   #growing: ChatPart | undefined;
 
   /** Throws `ConfigError`. */
@@ -49,6 +50,7 @@ export class AgUiEncoder extends ChatEncoder {
       for (const part of this.parts.values()) if (!part.isNative) part.take();
     }
     super.apply(piece, jobId, now);
+    if (piece.kind === 'question') this.#questions.add(this.parts.get(piece.part)!);
   }
 
   protected override dueAtOf(part: ChatPart): number {
@@ -62,7 +64,7 @@ export class AgUiEncoder extends ChatEncoder {
   }
 
   protected *update(now: number): Iterable<string> {
-    const questions = [...this.parts.values()].filter(({ kind, text }) => kind === 'question' && text !== '');
+    const questions = [...this.#questions].filter(({ text }) => text !== '');
     for (const chunk of this.#chunks(questions.length > 0 ? Infinity : now)) yield event(chunk);
     // A job that has failed keeps its questions for a retry.
     if (questions.length === 0 || now === Infinity) return;
