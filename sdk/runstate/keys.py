@@ -81,11 +81,6 @@ def hash_args(args: Sequence[Any]) -> str:
     return _hash(canonical_json(list(args)))
 
 
-def hash_json(args: Iterable[str]) -> str:
-    """Like `hash_args`, for arguments that are already canonical JSON."""
-    return _hash(f"[{','.join(args)}]")
-
-
 def _hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 

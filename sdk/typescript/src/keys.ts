@@ -47,11 +47,6 @@ export function hashArguments(args: readonly unknown[], dialect = CANONICAL): st
   }
 }
 
-/** Like `hashArguments`, for arguments that are already canonical JSON. */
-export function hashJson(args: readonly string[]): string {
-  return hash(`[${args.join(',')}]`);
-}
-
 function hash(text: string): string {
   return createHash('sha256').update(text).digest('hex').slice(0, 32);
 }

@@ -1,6 +1,7 @@
 """How the meter records and replays responses, with its blocking and its async client."""
 
 import asyncio
+import base64
 import json
 import os
 import threading
@@ -18,7 +19,10 @@ from runstate._operations.billing import holds
 from runstate._operations.durable.history import store
 from runstate._operations.durable.history.upcast import Origin
 from runstate._transport.http import HttpClient
+from runstate.keys import canonical_json
 from runstate.llm import Meter
+from runstate.llm.adapters import room
+from runstate.llm.formats import items
 from tests.sdk.durable.scene import define
 from tests.sdk.llm.test_formats import response_of
 from tests.sdk.support.fixtures import cases
@@ -188,8 +192,87 @@ def test_a_settlement_shares_the_request_of_its_record(world, monkeypatch, respo
     assert any(paths >= {"steps", "settle"} for paths in batches)
 
 
+EMBEDDINGS_URL = "https://api.openai.com/v1/embeddings"
+
+
+def embeddings_of(count):
+    return {"model": "text-embedding-3-small", "input": ["text"] * count, "encoding_format": "base64"}
+
+
+def padded(size):
+    """Return a response that takes a third more than `size` in a history."""
+    return httpx2.Response(200, json={**REPLY, "padding": base64.b64encode(os.urandom(size)).decode()})
+
+
+def test_embeddings_that_cannot_fit_the_history_are_sent_only_in_a_step(world):
+    async def embed():
+        return (await world.request(EMBEDDINGS_URL, embeddings_of(2048))).status_code
+
+    def embed_blocking():
+        return world.http.post(EMBEDDINGS_URL, json=embeddings_of(2048)).status_code
+
+    async def program():
+        world.seen.append(step(embed_blocking)() if world.blocking else await step(embed)())
+        await embed()
+
+    world.connect(lambda _: padded(10), budget="5")
+    with pytest.raises(TaskFailedError, match=r"embeddings was not sent.*@runstate.step"):
+        world.run(program)
+    assert (world.seen, world.sent) == ([200], 1)
+
+
+@pytest.mark.parametrize(("size", "sent"), [(100, 4), (250_000, 2)])
+def test_parallel_embeddings_are_sent_while_their_responses_fit(world, monkeypatch, size, sent):
+    async def program():
+        body = embeddings_of(40)  # which can take 369 kB
+        if world.blocking:
+            await asyncio.gather(*(asyncio.to_thread(world.http.post, EMBEDDINGS_URL, json=body) for _ in range(4)))
+        else:
+            await asyncio.gather(*(world.request(EMBEDDINGS_URL, body) for _ in range(4)))
+
+    monkeypatch.setattr(store, "BYTES_MAX", 1_000_000)
+    world.connect(lambda _: padded(size), budget="5")
+    with pytest.raises(TaskFailedError, match="was not sent") if sent < 4 else nullcontext():
+        world.run(program)
+    assert world.sent == sent
+
+
+@pytest.mark.parametrize(("size", "sent"), [(300_000, 2), (80_000, 7)])
+def test_a_nearly_full_history_has_the_response_of_every_call_that_was_sent(world, monkeypatch, size, sent):
+    async def program():
+        for _ in range(sent):
+            await world.request()
+        if not world.seen:
+            world.seen.append("restarted")
+            raise RetryLater(0)
+        await world.request()
+
+    monkeypatch.setattr(store, "BYTES_MAX", 1_000_000)
+    world.connect(lambda _: padded(size), budget="5")
+    with pytest.raises(TaskFailedError, match=r"history is full.*was not sent"):
+        world.run(program)
+    assert world.sent == len(world.job.steps()) == sent
+
+
+def test_a_request_serializes_only_its_new_messages(world, monkeypatch):
+    async def program():
+        counts, messages = [], [{"role": "user", "content": "Go"}]
+        for turn in range(6):
+            written.clear()
+            await world.request(body={**REQUEST, "messages": messages})
+            counts.append(sum(isinstance(each, dict) for each in written))
+            messages += [{"role": "assistant", "content": f"{turn}"}, {"role": "tool", "content": f"{turn}"}]
+        return counts
+
+    written = []
+    monkeypatch.setattr(items, "canonical_json", lambda value: written.append(value) or canonical_json(value))
+    world.connect(lambda _: padded(10), budget="5")
+    assert world.run_twice(program) == [2, 3, 3, 3, 3, 3]
+
+
 def test_a_settlement_whose_record_fails_arrives_before_the_client_closes(world, shared_space, monkeypatch):
     monkeypatch.setattr(store, "BYTES_MAX", 10_000)
+    monkeypatch.setattr(room, "RESPONSE_BYTES_MIN", 1)
     monkeypatch.setattr(holds, "POSTPONE_SECONDS", 0.3)
     monkeypatch.setattr("runstate._session.session.CLOSE_SECONDS", HANG_SECONDS)
     world.connect(lambda _: long_reply(), budget="5")

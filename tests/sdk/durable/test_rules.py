@@ -10,7 +10,7 @@ from runstate._operations.durable.history import exceptions, store, upcast
 from runstate._operations.durable.history.rules import History, Record, Replay
 from runstate._operations.durable.state.step_keys import step_key
 from runstate.llm.adapters.recorded_form import replayed_headers, secrets_of
-from runstate.llm.adapters.request_identity import identify
+from runstate.llm.adapters.request_identity import EarlierRequests, identify
 from runstate.llm.adapters.thinking import without_stale_thinking
 from tests.sdk.support.fixtures import cases
 
@@ -75,9 +75,12 @@ def test_a_failure_discards(case):
 
 @each("requests")
 def test_hashes_of_a_request_never_change(case):
-    identity = identify(case["api"], case["path"], case["body"])
-    first, second = identity.conversations
-    assert [identity.request, first, list(identity.conversation.tools), second] == case["identity"]
+    earlier = EarlierRequests()
+    for _ in range(3):  # a repetition reuses the messages, and the next one also the state of the hashes
+        body = earlier.parser.parse(json.dumps(case["body"]).encode())
+        identity = identify(case["api"], case["path"], body, earlier)
+        first, second = identity.conversations
+        assert [identity.request, first, list(identity.conversation.tools), second] == case["identity"]
 
 
 @each("changes")

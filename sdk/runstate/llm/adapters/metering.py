@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
@@ -125,7 +126,7 @@ class Metering:
         if self.estimate is None:
             return None
         try:
-            inputs, outputs = self.estimate(body)
+            inputs, outputs = self.estimate(json.loads(json.dumps(body)))  # later requests share the body's messages
         except Exception as error:
             raise ConfigError(
                 f"estimate: failed with {type(error).__name__}: {error}; it must return (input_tokens, output_tokens)"

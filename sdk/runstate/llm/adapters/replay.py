@@ -37,6 +37,7 @@ from runstate.llm.adapters.queued_bodies import Item, Items, queued_body
 from runstate.llm.adapters.recalled_context import recall_context
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import Identity
+from runstate.llm.adapters.room import Room
 from runstate.llm.adapters.streamed_call import StreamedCall
 from runstate.llm.adapters.thinking import without_stale_thinking
 from runstate.llm.formats.fields import Json, object_at, parse, text_at
@@ -76,6 +77,7 @@ class RecordedCall:
         path = request.url.path
         self._streams = bool(body.get("stream")) or ":stream" in path or path.endswith("-stream")
         self._model = text_at(body, "model")
+        self._room = Room(self._call, identity.api, path, body)
         self._exchange: Exchange | None = None
         self._began_at = 0.0
         self._waited_seconds = 0.0  # for the meter's limits
@@ -114,7 +116,8 @@ class RecordedCall:
         tracing.note_model_call(is_replayed=match.record is not None)
         await self._prepare_match()
         if match.record is None:
-            return await gate.live_in_task(call, partial(self._send, send), outlives_caller=False)
+            return await gate.live_in_task(call, partial(self._send_if_room, send), outlives_caller=False)
+        self._room.note(match.record)
         with call.store.lock:
             is_early = "readEarly" in match.record.body and not call.routine.replay.is_next(match.record)
             if is_early:  # its reader may await a later record
@@ -180,6 +183,10 @@ class RecordedCall:
         return self._http.Response(record.body["status"], headers=headers, stream=self._stream(Items(items)))
 
     # ------------------------------------------------------------------ a live call
+
+    async def _send_if_room(self, send: Send) -> Any:
+        async with self._room.reserved():
+            return await self._send(send)
 
     async def _send(self, send: Send) -> Any:
         call = self._call
@@ -371,7 +378,7 @@ class RecordedCall:
         else:
             self._note_response(body)
         ticket, call.execution.unanswered = None if self._exchange is None else self._exchange.ticket, False
-        await call.append(
+        record = await call.append(
             "model",
             body,
             logging.INFO if "aborted" in body else logging.WARNING,
@@ -382,6 +389,7 @@ class RecordedCall:
             waitedMs=round(1000 * self._waited_seconds),
             **({} if ticket is None else ticket.summary()),
         )
+        self._room.note(record)
         return replacement
 
     def _stream(self, items: Any) -> Any:

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from runstate._operations.durable.warnings.divergence import ALL_MESSAGES
-from runstate.keys import canonical_json, hash_args, hash_json
+from runstate.keys import canonical_json
+from runstate.llm.adapters.prefix_hasher import PrefixHasher
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import Conversation
 from runstate.llm.formats.fields import Json, objects_at, text_at
+from runstate.llm.formats.items import RequestParser, canonical_pieces
 from runstate.llm.usage import Api
 
 _MESSAGES_AT_EACH_END = 3  # which a divergence can name
@@ -59,17 +61,30 @@ class Identity:
         return called.issuperset(tools)
 
 
-def identify(api: Api, path: str, body: Json) -> Identity:
+class EarlierRequests:
+    """The work on an attempt's requests that the next one need not repeat."""
+
+    def __init__(self) -> None:
+        self.parser = RequestParser()
+        self.hashers = (PrefixHasher(), PrefixHasher(), PrefixHasher())
+
+
+def identify(api: Api, path: str, body: Json, earlier: EarlierRequests | None = None) -> Identity:
     """Return the identity of a request."""
+    hash_request, hash_first, hash_second = (earlier or EarlierRequests()).hashers
     conversation = FORMATS[api].converse(body)
-    said = canonical_json(conversation.said)
+    whole = canonical_pieces(body)
+    said = whole if conversation.said is body else canonical_pieces(conversation.said)
     streams = bool(body.get("stream"))
     form = [canonical_json(each) for each in (streams, bool(conversation.tools), conversation.structured)]
-    first = hash_json([canonical_json(path), said, *form])
+    first = hash_first([canonical_json(path), *said, *form])
     thread = text_at(body, "thread", "previous_message_id") if api == "messages" else ""
     streams_by_path = ":stream" in path or path.endswith("-stream")
     place = [api, streams_by_path, thread, path.endswith("/compact")]
     if conversation.said is body:  # it has no messages
-        said, place = ("null", place) if thread else (said, [*place, path])  # only the path may name an embedding model
-    second = hash_json([canonical_json(place), said, *form])
-    return Identity(hash_args([path, body]), (first, second), api, streams or streams_by_path, conversation)
+        said, place = (
+            (["null"], place) if thread else (said, [*place, path])
+        )  # only the path may name an embedding model
+    second = hash_second([canonical_json(place), *said, *form])
+    request = hash_request([canonical_json(path), *whole])
+    return Identity(request, (first, second), api, streams or streams_by_path, conversation)

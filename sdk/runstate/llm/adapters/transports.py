@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.state.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE, Execution
 from runstate.llm import requests
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body
@@ -19,7 +20,7 @@ from runstate.llm.adapters.exchanges import Exchange
 from runstate.llm.adapters.metering import WEBSOCKETS, Metering
 from runstate.llm.adapters.other_libraries import is_handshake
 from runstate.llm.adapters.replay import RecordedCall
-from runstate.llm.adapters.request_identity import identify
+from runstate.llm.adapters.request_identity import EarlierRequests, identify
 from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.formats.media import is_media_path, read_request
 from runstate.llm.nesting import is_in_block, is_instrumented_by, sending_for
@@ -28,6 +29,8 @@ from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
 from runstate.llm.unrecorded import require_step
 from runstate.verbs.owners import check_job, warn_if_late, warn_if_unrecorded
+
+_earlier = WeakKeyDictionary[Execution, EarlierRequests]()
 
 
 def _may_be_metered(request: Any) -> bool:
@@ -58,8 +61,9 @@ class _Transport:
         if not self._metering.records:
             return None
         warn_if_late(routine.execution)
-        body = object_at(parse(request.content))
-        identity = identify(api, request.url.path, body)
+        earlier = _earlier.get(routine.execution) or _earlier.setdefault(routine.execution, EarlierRequests())
+        body = earlier.parser.parse(request.content)
+        identity = identify(api, request.url.path, body, earlier)
         prepare = partial(Exchange, self._http, self._metering, api)
         if is_step_embedding(routine, identity):
             return EmbeddingCall(routine, self._http, identity, partial(prepare, request, body), blocking=blocking)

@@ -41,19 +41,20 @@ def converse(body: Json) -> Conversation:
     """Read a request's conversation."""
     return conversation(
         body,
-        ((text_at(message, "role"), _parts(message)) for message in objects_at(body, "messages")),
+        objects_at(body, "messages"),
+        _message,
         tools=map(tool_name, objects_at(body, "tools") + objects_at(body, "functions")),
         structured=text_at(body, "response_format", "type") not in ("", "text"),
     )
 
 
-def _parts(message: Json) -> list[Json]:
+def _message(message: Json) -> tuple[str, list[Json]]:
     parts = parts_of(message.get("content")) + text_part(message.get("refusal")) + parts_of(message.get("audio"))
     for call in listed(message.get("tool_calls")) + listed(message.get("function_call")):
         called = object_at(call, "function") or object_at(call, "custom") or object_at(call)
         name = called.get("name")
         parts += call_part(name, called.get("arguments", called.get("input"))) if name else [{"block": call}]
-    return parts
+    return text_at(message, "role"), parts
 
 
 def read(response: Json) -> Outcome | None:

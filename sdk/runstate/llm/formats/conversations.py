@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 from runstate.llm.formats.base import Conversation
 from runstate.llm.formats.fields import Json, at, text_at
+from runstate.llm.formats.items import Item
+
+ReadMessage = Callable[[Any], tuple[str, list[Json]]]
 
 _SILENT_ROLES = ("system", "developer", "tool", "function")
 _TEXTS = ("text", "input_text", "output_text")
@@ -23,7 +26,8 @@ _CACHE_MARKERS = ("cache_control", "prompt_cache_breakpoint")
 
 def conversation(
     body: Json,
-    messages: Iterable[tuple[str, list[Json]]],
+    messages: Iterable[Any],
+    read: ReadMessage,
     *,
     tools: Iterable[str] = (),
     structured: bool = False,
@@ -34,16 +38,26 @@ def conversation(
 
     Args:
         body: The request.
-        messages: The role and the parts of each message.
+        messages: Its messages.
+        read: Returns the role and the parts of a message, which depend on nothing else.
         tools: The names of the tools that are offered.
         structured: Whether the reply must be JSON.
         previous: The field that names the previous response. It identifies a turn even without messages.
         stored: The fields that name other stored context, which can be the same in every turn.
     """
-    spoken = [{"role": role, "content": parts} for role, parts in messages if parts and role not in _SILENT_ROLES]
+    spoken = [each for message in messages if (each := _spoken(message, read)) is not None]
     context = {name: body[name] for name in (previous, *stored) if name and at(body, name) is not None}
     said = {"messages": spoken, **context} if spoken or previous in context else body
     return Conversation(said, tuple(sorted(set(tools) - {""})), structured)
+
+
+def _spoken(message: Any, read: ReadMessage) -> Item | None:
+    """Return what a message adds to the conversation, if anything."""
+    readings = message.readings if type(message) is Item else {}
+    if read not in readings:
+        role, parts = read(message)
+        readings[read] = Item({"role": role, "content": parts}) if parts and role not in _SILENT_ROLES else None
+    return readings[read]
 
 
 def listed(value: Any) -> list[Any]:

@@ -44,17 +44,18 @@ def _variant(body: Json) -> dict[str, str]:
 def converse(body: Json) -> Conversation:
     """Read a request's conversation. The variables of a stored prompt can hold the user's words."""
     tools = objects_at(body, "toolConfig", "tools")
-    messages = (
-        (text_at(message, "role"), [part for block in objects_at(message, "content") for part in _parts(block)])
-        for message in objects_at(body, "messages")
-    )
     return conversation(
         body,
-        messages,
+        objects_at(body, "messages"),
+        _message,
         tools=(text_at(tool, "toolSpec", "name") or text_at(tool, "systemTool", "name") for tool in tools),
         structured=bool(object_at(body, "outputConfig", "textFormat")),
         stored=("promptVariables",),
     )
+
+
+def _message(message: Json) -> tuple[str, list[Json]]:
+    return text_at(message, "role"), [part for block in objects_at(message, "content") for part in _parts(block)]
 
 
 def _parts(block: Json) -> list[Json]:

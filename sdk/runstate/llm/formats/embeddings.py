@@ -4,9 +4,24 @@ from __future__ import annotations
 
 from runstate.llm.formats import gemini
 from runstate.llm.formats.base import Conversation, Format, Shape, opaque_blocks
-from runstate.llm.formats.fields import Json, count_at, object_at, objects_at
+from runstate.llm.formats.conversations import listed
+from runstate.llm.formats.fields import Json, count_at, object_at, objects_at, text_at
 from runstate.llm.formats.openai_usage import read_outcome
 from runstate.llm.usage import Outcome, Usage
+
+_DIMENSIONS = {"text-embedding-3-small": 1536, "text-embedding-ada-002": 1536, "text-embedding-3-large": 3072}
+_DIMENSIONS_MAX = 4096  # of the other common models
+_DIMENSION_FIELDS = ("dimensions", "output_dimension", "outputDimensionality", "output_dimensionality")
+
+
+def count_numbers(body: Json) -> int:
+    """Return how many numbers all the vectors of a response can have."""
+    requests = objects_at(body, "requests")
+    inputs = listed(body.get("input")) or requests or objects_at(body, "instances")
+    vectors = len(inputs) if inputs and not isinstance(inputs[0], int) else 1  # integers are the tokens of one input
+    settings = (body, object_at(body, "parameters"), *requests[:1])
+    asked = max(count_at(each, name) for each in settings for name in _DIMENSION_FIELDS)
+    return vectors * (asked or _DIMENSIONS.get(text_at(body, "model").rpartition("/")[2], _DIMENSIONS_MAX))
 
 
 def _describe_openai(body: Json) -> Shape:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, price_variant
-from runstate.llm.formats.conversations import block_part, call_part, conversation, text_part
+from runstate.llm.formats.conversations import block_part, call_part, conversation, listed, text_part
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.usage import Outcome, Usage
 
@@ -68,17 +68,19 @@ def converse(body: Json) -> Conversation:
     body = _fields(body)
     config, tools = _fields(body.get("generationConfig")), _each(body.get("tools"))
     functions = [text_at(each, "name") for tool in tools for each in _each(tool.get("functionDeclarations"))]
-    messages = (
-        (text_at(content, "role") or "user", [said for part in _each(content.get("parts")) for said in _parts(part)])
-        for content in _each(body.get("contents"))
-    )
     return conversation(
         body,
-        messages,
+        listed(body.get("contents")),
+        _message,
         tools=functions + [name for tool in tools for name in tool if name != "functionDeclarations"],
         structured=any(name in config for name in _SCHEMAS) or config.get("responseMimeType") == "application/json",
         stored=("cachedContent",),
     )
+
+
+def _message(item: Any) -> tuple[str, list[Json]]:
+    content = _fields(item)
+    return text_at(content, "role") or "user", [said for part in _each(content.get("parts")) for said in _parts(part)]
 
 
 def _parts(part: Json) -> list[Json]:

@@ -68,7 +68,8 @@ def converse(body: Json) -> Conversation:
     """Read a request's conversation."""
     return conversation(
         body,
-        map(_message, listed(at(body, "input"))),
+        listed(at(body, "input")),
+        _message,
         tools=map(tool_name, objects_at(body, "tools")),
         structured=bool(objects_at(listed(at(body, "response_format")))),
         previous="previous_interaction_id",

@@ -54,10 +54,15 @@ def converse(body: Json) -> Conversation:
     """Read a request's conversation."""
     return conversation(
         body,
-        ((text_at(message, "role"), parts_of(message.get("content"))) for message in objects_at(body, "messages")),
+        objects_at(body, "messages"),
+        _message,
         tools=map(tool_name, objects_at(body, "tools")),
         structured=bool(object_at(body, "output_config", "format") or object_at(body, "output_format")),
     )
+
+
+def _message(message: Json) -> tuple[str, list[Json]]:
+    return text_at(message, "role"), parts_of(message.get("content"))
 
 
 def read(response: Json) -> Outcome | None:

@@ -70,7 +70,8 @@ def converse(body: Json) -> Conversation:
     grouped = [f"{tool_name(group)}.{tool_name(tool)}" for group in tools for tool in objects_at(group, "tools")]
     return conversation(
         body,
-        map(_message, listed(at(body, "input"))),
+        listed(at(body, "input")),
+        _message,
         tools=[*map(tool_name, tools), *grouped],
         structured=text_at(body, "text", "format", "type") not in ("", "text"),
         previous="previous_response_id",

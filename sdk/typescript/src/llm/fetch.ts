@@ -30,7 +30,7 @@ import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
 import { NotConnected, refuse, unsent, wasNotSent } from './refusals.js';
 import { type ModelRequest, RecordedCall, type Recorder } from './replay.js';
-import { identify } from './request-identity.js';
+import { EarlierRequests, identify } from './request-identity.js';
 import {
   apiOf,
   deploymentOf,
@@ -139,6 +139,8 @@ function signalOf(init: RequestInit | undefined, request: Request | undefined): 
   return (init?.signal === undefined ? request?.signal : init.signal) ?? undefined;
 }
 
+const earlierRequests = new WeakMap<Routine['execution'], EarlierRequests>();
+
 /** A call that may start. */
 interface Admitted {
   api: Api;
@@ -197,12 +199,13 @@ class Exchange {
     const content = this.#mayBeMetered ? await this.#readContent() : '';
     const api = apiOf(this.#path, content);
     const body = (this.#body = objectAt(parse(content)));
-    const identity = api !== undefined && isSet(body) ? identify(api, this.#path, body) : undefined;
-    if (api === undefined || identity === undefined) {
+    if (api === undefined || !isSet(body)) {
       if (!this.#isPaid) noteUnrecorded(this.accountant, 'POST', this.#path);
       return this.run();
     }
     warnIfLate(routine.execution);
+    const earlier = earlierRequests.getOrInsertComputed(routine.execution, () => new EarlierRequests());
+    const identity = identify(api, this.#path, earlier.items.share(body, content.length), earlier);
     if (isStepEmbedding(routine, api, identity)) {
       return embedInStep(routine, identity, secrets, isSigned(this.#headers, this.#url), () => this.run());
     }

@@ -34,6 +34,7 @@ import { recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
 import { refuse } from './refusals.js';
 import type { Identity } from './request-identity.js';
 import { isSigned } from './requests.js';
+import { Room } from './room.js';
 import { StreamedCall } from './streamed-call.js';
 import { type Changes, withoutStaleThinking } from './thinking.js';
 import type { Ticket } from './ticket.js';
@@ -105,6 +106,7 @@ export class RecordedCall implements Recorder, OpenStream {
   readonly #chunks: Uint8Array[] = [];
   readonly #shown: StreamedCall | undefined;
   readonly #summary: Summary;
+  readonly #room: Room;
   #ticket: Ticket | undefined;
   /** The meter's reader, if the response is a stream. */
   #reader: Reader | undefined;
@@ -123,6 +125,7 @@ export class RecordedCall implements Recorder, OpenStream {
     const { body, identity } = request;
     this.#routine = routine;
     this.#request = request;
+    this.#room = new Room(routine, request.api, request.path, body);
     const { stream } = routine.execution.store;
     this.#streams = Boolean(body.stream) || /:stream|-stream$/.test(request.path);
     if (stream && !unstreamed.getStore()) this.#shown = new StreamedCall(routine, stream, request.api, this.#streams);
@@ -149,7 +152,8 @@ export class RecordedCall implements Recorder, OpenStream {
     execution.hasGuessed ||= guessed;
     if (note) await routine.append({ kind: 'note' }, note);
     if (restart) throw routine.interrupt(new Restart('a response may have gone to the wrong request'));
-    if (record === undefined) return live(routine, this.#call, () => this.#send());
+    if (record === undefined) return live(routine, this.#call, () => this.#room.reserve(() => this.#send()));
+    this.#room.note(record);
     const isEarly = 'readEarly' in record.body && !routine.replay.isNext(record);
     const turn = play(routine, record, this.#call);
     if (!isEarly) await turn;
@@ -387,9 +391,10 @@ export class RecordedCall implements Recorder, OpenStream {
       waitedMs: Math.round(this.#waitedMs),
       ...this.#ticket?.summary,
     };
-    await routine.append({ kind: 'model', ...fields, failed: failed || undefined }, body, () =>
+    const record = await routine.append({ kind: 'model', ...fields, failed: failed || undefined }, body, () =>
       this.#ticket?.sendPostponed(),
     );
+    this.#room.note(record);
     return body;
   }
 }

@@ -1,9 +1,11 @@
 /** What a history stores of a model request. The hashes are a format: add one rather than change one. */
 
-import { canonicalJson, hashArguments, hashJson } from '../keys.js';
+import { canonicalJson } from '../keys.js';
 import { ALL_MESSAGES } from '../operations/durable/warnings/divergence.js';
 import { type Json, objectsAt, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
+import { canonicalPieces, KnownItems } from './formats/items.js';
+import { prefixHasher } from './prefix-hasher.js';
 import type { Api } from './usage.js';
 
 const MESSAGES_AT_EACH_END = 3; // which a divergence can name
@@ -22,17 +24,26 @@ export interface Identity {
   returns: (names: readonly string[]) => boolean;
 }
 
-export function identify(api: Api, path: string, body: Json): Identity {
-  const request = hashArguments([path, body]);
+/** The work on an attempt's requests that the next one need not repeat. */
+export class EarlierRequests {
+  readonly items = new KnownItems();
+  readonly hashers = [prefixHasher(), prefixHasher(), prefixHasher()] as const;
+}
+
+export function identify(api: Api, path: string, body: Json, earlier = new EarlierRequests()): Identity {
+  const [hashRequest, hashFirst, hashSecond] = earlier.hashers;
+  const whole = canonicalPieces(body);
+  const request = hashRequest([canonicalJson(path), ...whole]);
   const { said, tools, structured } = FORMATS[api].converse(body);
-  const text = canonicalJson(said);
+  const text = said === body ? whole : canonicalPieces(said);
   const form = [Boolean(body.stream), tools.length > 0, structured].map(canonicalJson);
-  const hash = (place: unknown, spoken = text): string => hashJson([canonicalJson(place), spoken, ...form]);
+  const first = hashFirst([canonicalJson(path), ...text, ...form]);
+  const hash = (place: unknown, spoken = text): string => hashSecond([canonicalJson(place), ...spoken, ...form]);
   const thread = api === 'messages' ? textAt(body, 'thread', 'previous_message_id') : '';
   const streamsByPath = path.includes(':stream') || path.endsWith('-stream');
   const place = [api, streamsByPath, thread, path.endsWith('/compact')];
   // Without messages, the whole body is said. Only the path may then name an embedding model.
-  const second = said !== body ? hash(place) : thread ? hash(place, 'null') : hash([...place, path]);
+  const second = said !== body ? hash(place) : thread ? hash(place, ['null']) : hash([...place, path]);
   const parts = (): Json => {
     const messages = objectsAt(said, 'messages').map(
       (each, at) => [`message ${at + 1} (${textAt(each, 'role')})`, each] as const,
@@ -59,5 +70,5 @@ export function identify(api: Api, path: string, body: Json): Identity {
       .filter(({ role }) => role === 'user')
       .flatMap((message) => objectsAt(message, 'content'))
       .map((part) => textAt(part, 'text'));
-  return { request, conversations: [hash(path), second], tools, userTexts, parts, returns };
+  return { request, conversations: [first, second], tools, userTexts, parts, returns };
 }

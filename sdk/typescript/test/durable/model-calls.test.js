@@ -7,6 +7,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import OpenAI from 'openai';
 import { context, Meter, receive, refusalOf, RetryLater, step } from 'runstate-cluster-sdk';
+import { Store } from '../../dist/operations/durable/history/store.js';
 import { Background } from '../../dist/runtime/background.js';
 import { holdTimers } from '../support/clocks.js';
 import { cases } from '../support/fixtures.js';
@@ -46,7 +47,64 @@ describe('a settlement', () => {
   });
 });
 
+describe('a response that may not fit the history', () => {
+  const url = 'http://provider.test/v1/embeddings';
+  const model = 'text-embedding-3-small';
+  const embeddingsOf = (count) => ({ model, input: Array(count).fill('text'), encoding_format: 'base64' });
+
+  test('is requested for embeddings only in a step', async (scene) => {
+    const post = connect(scene, () => replyOf(10));
+    const embed = async () => (await post(embeddingsOf(2048), { url })).json();
+    const program = async () => (await step(embed, { name: 'embed' })(), embed());
+    assert.match(await scene.run(program), /embeddings was not sent.*into a step/);
+    assert.equal(scene.paid[0], 1);
+  });
+
+  for (const [bytes, sent] of [
+    [10, 3],
+    [1 << 20, 1],
+  ]) {
+    test(`waits for parallel embeddings of ${bytes} bytes`, async (scene) => {
+      const post = connect(scene, () => replyOf(bytes));
+      const embed = async () => (await post(embeddingsOf(1700), { url })).json(); // which can take 15.7 MB
+      const program = async () => (await Promise.all([embed(), embed(), embed()]), 'done');
+      assert.match(await scene.run(program), sent < 3 ? /was not sent/ : /done/);
+      assert.equal(scene.paid[0], sent);
+    });
+  }
+
+  test('is not requested if it would be as large as one that was replayed', async (scene, t) => {
+    t.mock.method(Store.prototype, 'hasRoom', (bytes) => bytes < 400_000);
+    const post = connect(scene, () => replyOf(400_000));
+    let attempts = 0;
+    const program = async () => {
+      await (await post(REQUEST)).json();
+      if (attempts++ === 0) throw new RetryLater(0);
+      await (await post(REQUEST)).json();
+    };
+    assert.match(await scene.run(program), /history is full.*was not sent/);
+    assert.equal(scene.paid[0], 1);
+  });
+});
+
 describe('a replay', () => {
+  test('serializes only the new messages of each request', async (scene, t) => {
+    const post = connect(scene, () => replyOf(10));
+    const stringify = t.mock.method(JSON, 'stringify');
+    const counts = [];
+    await scene.run(async () => {
+      stringify.mock.resetCalls();
+      const messages = [{ role: 'user', content: 'Go' }];
+      for (let turn = 0; turn < 6; turn++) {
+        messages.push({ role: 'assistant', content: `turn ${turn}` });
+        await (await post({ ...REQUEST, messages })).json();
+      }
+      counts.push(stringify.mock.calls.filter((call) => call.arguments[0] === 'turn 0').length);
+      if (counts.length === 1) throw new RetryLater(0);
+    });
+    assert.equal(counts[1], 2, 'once as a message, and once as what it says');
+  });
+
   test('returns the responses of every format byte for byte, streamed or not', async (scene) => {
     const calls = cases('llm', 'calls').filter(({ charge }) => charge !== 'cooldown');
     const responses = calls.map(({ json, sse: events, frames }) => {

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { replayedHeaders, secretsOf } from '../../dist/llm/recorded-form.js';
-import { identify } from '../../dist/llm/request-identity.js';
+import { EarlierRequests, identify } from '../../dist/llm/request-identity.js';
 import { withoutStaleThinking } from '../../dist/llm/thinking.js';
 import * as exceptions from '../../dist/operations/durable/history/exceptions.js';
 import { backOff } from '../../dist/operations/durable/state/identity.js';
@@ -66,8 +66,10 @@ describe('a failure discards', () => {
 });
 
 it('the hashes of a request never change', () => {
-  for (const { api, path, body, identity } of cases('durable', 'requests')) {
-    const { request, conversations, tools } = identify(api, path, body);
+  const earlier = new EarlierRequests(); // which lets a repetition reuse the messages and the state of the hashes
+  for (const { api, path, body, identity } of cases('durable', 'requests').flatMap((each) => [each, each, each])) {
+    const shared = earlier.items.share(structuredClone(body), JSON.stringify(body).length);
+    const { request, conversations, tools } = identify(api, path, shared, earlier);
     assert.deepEqual([request, conversations[0], tools, conversations[1]], identity);
   }
 });

@@ -2,11 +2,14 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { canonicalJson } from '../../dist/keys.js';
+import { canonicalJson, hashArguments } from '../../dist/keys.js';
+import { countNumbers } from '../../dist/llm/formats/embeddings.js';
 import { exactObject } from '../../dist/llm/formats/fields.js';
 import { FORMATS } from '../../dist/llm/formats/index.js';
+import { KnownItems } from '../../dist/llm/formats/items.js';
 import { Summary } from '../../dist/llm/formats/summaries.js';
 import { readerFor } from '../../dist/llm/readers.js';
+import { EarlierRequests, identify } from '../../dist/llm/request-identity.js';
 import { cases } from '../support/fixtures.js';
 import { encodedEvents } from '../support/providers.js';
 
@@ -37,6 +40,35 @@ describe("a request's conversation", () => {
       }
     }
   });
+});
+
+describe('a request that repeats earlier messages', () => {
+  it('is read as if it were the first, whichever value has changed', () => {
+    const earlier = new EarlierRequests();
+    for (const odd of [1, true, null, [], [1], {}, { 0: 1 }]) {
+      for (const { api, request } of cases('llm_conversations', 'conversations')) {
+        for (const changed of withOneValueReplaced(request, odd).drop(1)) {
+          const shared = earlier.items.share(structuredClone(changed), JSON.stringify(changed).length);
+          const identity = identify(api, '/', shared, earlier);
+          assert.equal(identity.request, hashArguments(['/', changed]));
+          assert.deepEqual(identity.conversations, identify(api, '/', structuredClone(changed)).conversations);
+        }
+      }
+    }
+  });
+
+  it('shares only recent ones', () => {
+    const known = new KnownItems();
+    const read = (number) => known.share({ messages: [{ content: `${number}`.padEnd(1000) }] }, 1030).messages[0];
+    const first = read(0);
+    assert.deepEqual([read(1) === first, read(0) === first], [false, true]);
+    for (let number = 0; number < 16; number++) read(number);
+    assert.notEqual(read(0), first);
+  });
+});
+
+it('a request for embeddings shows the size of its vectors', () => {
+  for (const [body, numbers] of cases('llm_conversations', 'vectors')) assert.equal(countNumbers(body), numbers);
 });
 
 describe('a stream finishes or fails with the event that says so', () => {

@@ -266,8 +266,11 @@ class Store:
     def require_room(self, records: int = 2, characters: int = 1_000) -> None:
         """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
         if not self._fits(records, characters):
-            cause = f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more"
-            raise _full_error(cause, self._store_advice())
+            raise self.full_error(f"needs {characters} more")
+
+    def full_error(self, need: str) -> NonRetryableError:
+        """Return the error of a full history. `need` ends a sentence on what it has."""
+        return _full_error(f"it has {self._count} records of {self._bytes} bytes, and {need}", self._store_advice())
 
     def _store_advice(self) -> str:
         """Return a sentence on the payload store, if that would have saved room."""
@@ -276,7 +279,9 @@ class Store:
         return f" To keep results over 64 KiB out of a history, set a payload store with {payloads.SETTING}."
 
     def has_room_for(self, body: Fields) -> bool:
-        characters = len(_encode(body))
+        return self.has_room(len(_encode(body)))
+
+    def has_room(self, characters: int) -> bool:
         return self._fits(-(-characters // PART_CHARACTERS), characters)
 
     def _fits(self, records: int, characters: int) -> bool:

@@ -2,7 +2,7 @@
 
 import type { Billed } from '../usage.js';
 import { type Conversation, type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
-import { callPart, conversation, listed, partsOf, textPart, toolName } from './conversations.js';
+import { callPart, conversation, listed, type Message, partsOf, textPart, toolName } from './conversations.js';
 import { at, countAt, hasAny, isSet, type Json, objectAt, objectsAt, pick, textAt } from './fields.js';
 import { readOutcome } from './openai-usage.js';
 
@@ -33,10 +33,15 @@ function countPrompts(prompt: unknown): number {
 
 function converse(body: Json): Conversation {
   return conversation(body, {
-    messages: objectsAt(body, 'messages').map((each) => ({ role: textAt(each, 'role'), content: partsIn(each) })),
+    messages: objectsAt(body, 'messages'),
+    read: messageOf,
     tools: [...objectsAt(body, 'tools'), ...objectsAt(body, 'functions')].map(toolName),
     structured: !['', 'text'].includes(textAt(body, 'response_format', 'type')),
   });
+}
+
+function messageOf(message: Json): Message {
+  return { role: textAt(message, 'role'), content: partsIn(message) };
 }
 
 function partsIn(message: Json): Json[] {

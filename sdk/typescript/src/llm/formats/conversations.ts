@@ -7,6 +7,7 @@
 import { parse } from '../../json.js';
 import type { Conversation } from './base.js';
 import { at, isObject, type Json, textAt } from './fields.js';
+import { derive } from './items.js';
 
 const SILENT_ROLES = ['system', 'developer', 'tool', 'function'];
 const TEXTS = ['text', 'input_text', 'output_text'];
@@ -20,8 +21,10 @@ export interface Message {
   content: Json[];
 }
 
-interface Fields {
-  messages: Message[];
+interface Fields<T> {
+  messages: T[];
+  /** Returns the role and the parts of a message, which depend on nothing else. */
+  read: (message: T) => Message;
   /** The names of the tools that are offered. */
   tools: string[];
   structured: boolean;
@@ -32,8 +35,11 @@ interface Fields {
 }
 
 /** Returns the conversation of a request. */
-export function conversation(body: Json, { messages, tools, structured, previous, stored = [] }: Fields): Conversation {
-  const spoken = messages.filter(({ role, content }) => content.length > 0 && !SILENT_ROLES.includes(role));
+export function conversation<T>(body: Json, fields: Fields<T>): Conversation {
+  const { messages, read, tools, structured, previous, stored = [] } = fields;
+  const spoken = messages
+    .map((message) => derive(message, read))
+    .filter(({ role, content }) => content.length > 0 && !SILENT_ROLES.includes(role));
   const names = (previous ? [previous, ...stored] : stored).filter((name) => (at(body, name) ?? null) !== null);
   const context = Object.fromEntries(names.map((name) => [name, body[name]]));
   const said = spoken.length > 0 || (previous && previous in context) ? { messages: spoken, ...context } : body;

@@ -2,7 +2,7 @@
 
 import { type Billed, isEmpty, type Variant } from '../usage.js';
 import { type Conversation, type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
-import { callPart, conversation, textPart } from './conversations.js';
+import { callPart, conversation, type Message, textPart } from './conversations.js';
 import { anyOf, at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt, unknownQuantities } from './fields.js';
 
 const KNOWN = anyOf(/(input|output|total)Tokens|cache(Read|Write)InputToken(s|Count)|cacheDetails/);
@@ -39,14 +39,16 @@ function variantOf(body: Json): Variant {
 function converse(body: Json): Conversation {
   const tools = objectsAt(body, 'toolConfig', 'tools');
   return conversation(body, {
-    messages: objectsAt(body, 'messages').map((each) => ({
-      role: textAt(each, 'role'),
-      content: objectsAt(each, 'content').flatMap(saidIn),
-    })),
+    messages: objectsAt(body, 'messages'),
+    read: messageOf,
     tools: tools.map((tool) => textAt(tool, 'toolSpec', 'name') || textAt(tool, 'systemTool', 'name')),
     structured: isSet(objectAt(body, 'outputConfig', 'textFormat')),
     stored: ['promptVariables'],
   });
+}
+
+function messageOf(message: Json): Message {
+  return { role: textAt(message, 'role'), content: objectsAt(message, 'content').flatMap(saidIn) };
 }
 
 function saidIn(block: Json): Json[] {

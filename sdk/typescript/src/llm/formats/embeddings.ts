@@ -1,9 +1,28 @@
 /** The embeddings of OpenAI, and those of Gemini's API and Vertex. */
 
 import { type Format, opaqueBlocks, Stream } from './base.js';
-import { countAt, objectAt, objectsAt, sum } from './fields.js';
+import { listed } from './conversations.js';
+import { countAt, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
 import { GEMINI, mediaIn } from './gemini.js';
 import { readOutcome } from './openai-usage.js';
+
+const DIMENSIONS = new Map([
+  ['text-embedding-3-small', 1536],
+  ['text-embedding-ada-002', 1536],
+  ['text-embedding-3-large', 3072],
+]);
+const DIMENSIONS_MAX = 4096; // of the other common models
+const DIMENSION_FIELDS = ['dimensions', 'output_dimension', 'outputDimensionality', 'output_dimensionality'];
+
+/** Returns how many numbers all the vectors of a response can have. */
+export function countNumbers(body: Json): number {
+  const requests = objectsAt(body, 'requests');
+  const inputs = [listed(body.input), requests, objectsAt(body, 'instances')].find(({ length }) => length > 0);
+  const vectors = inputs && typeof inputs[0] !== 'number' ? inputs.length : 1; // numbers are the tokens of one input
+  const settings = [body, body.parameters, requests[0]];
+  const asked = Math.max(...settings.flatMap((each) => DIMENSION_FIELDS.map((name) => countAt(each, name))));
+  return vectors * (asked || (DIMENSIONS.get(textAt(body, 'model').split('/').at(-1)!) ?? DIMENSIONS_MAX));
+}
 
 const converse: Format['converse'] = (body) => ({ said: body, tools: [], structured: false });
 

@@ -2,7 +2,7 @@
 
 import type { Billed, Counts, Medium } from '../usage.js';
 import { type Conversation, type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
-import { blockPart, callPart, conversation, textPart } from './conversations.js';
+import { blockPart, callPart, conversation, listed, type Message, textPart } from './conversations.js';
 import {
   anyOf,
   at,
@@ -78,14 +78,17 @@ function converse(request: Json): Conversation {
   const [config, tools] = [fieldsOf(body.generationConfig), eachOf(body.tools)];
   const functions = tools.flatMap((tool) => eachOf(tool.functionDeclarations)).map((each) => textAt(each, 'name'));
   return conversation(body, {
-    messages: eachOf(body.contents).map((each) => ({
-      role: textAt(each, 'role') || 'user',
-      content: eachOf(each.parts).flatMap(saidIn),
-    })),
+    messages: listed(body.contents),
+    read: messageOf,
     tools: [...functions, ...tools.flatMap(Object.keys).filter((name) => name !== 'functionDeclarations')],
     structured: SCHEMAS.some((name) => name in config) || config.responseMimeType === 'application/json',
     stored: ['cachedContent'],
   });
+}
+
+function messageOf(item: unknown): Message {
+  const content = fieldsOf(item);
+  return { role: textAt(content, 'role') || 'user', content: eachOf(content.parts).flatMap(saidIn) };
 }
 
 function saidIn(part: Json): Json[] {

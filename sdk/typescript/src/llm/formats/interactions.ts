@@ -86,7 +86,8 @@ function blocksIn(value: unknown): Json[] {
 
 function converse(body: Json): Conversation {
   return conversation(body, {
-    messages: listed(at(body, 'input')).map(messageOf),
+    messages: listed(at(body, 'input')),
+    read: messageOf,
     tools: objectsAt(body, 'tools').map(toolName),
     structured: objectsAt(listed(at(body, 'response_format'))).length > 0,
     previous: 'previous_interaction_id',

@@ -2,7 +2,7 @@
 
 import { type Billed, type Counts, isEmpty, type Usage } from '../usage.js';
 import { type Conversation, type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
-import { conversation, partsOf, toolName } from './conversations.js';
+import { conversation, type Message, partsOf, toolName } from './conversations.js';
 import {
   anyOf,
   countAt,
@@ -54,13 +54,15 @@ function feesOf(tool: string): string[] {
 
 function converse(body: Json): Conversation {
   return conversation(body, {
-    messages: objectsAt(body, 'messages').map((each) => ({
-      role: textAt(each, 'role'),
-      content: partsOf(each.content),
-    })),
+    messages: objectsAt(body, 'messages'),
+    read: messageOf,
     tools: objectsAt(body, 'tools').map(toolName),
     structured: [objectAt(body, 'output_config', 'format'), objectAt(body, 'output_format')].some(isSet),
   });
+}
+
+function messageOf(message: Json): Message {
+  return { role: textAt(message, 'role'), content: partsOf(message.content) };
 }
 
 /** The counts of a response cover the iterations of the model that answered, and no others. */

@@ -70,7 +70,8 @@ function converse(body: Json): Conversation {
     objectsAt(group, 'tools').map((tool) => `${toolName(group)}.${toolName(tool)}`),
   );
   return conversation(body, {
-    messages: listed(at(body, 'input')).map(messageOf),
+    messages: listed(at(body, 'input')),
+    read: messageOf,
     tools: [...tools.map(toolName), ...grouped],
     structured: !['', 'text'].includes(textAt(body, 'text', 'format', 'type')),
     previous: 'previous_response_id',

@@ -287,9 +287,12 @@ export class Store {
 
   /** Throws `NonRetryableError` unless the history can take more. The defaults are what any call needs. */
   requireRoom(records = 2, characters = 1000): void {
-    if (this.#fits(records, characters)) return;
-    const cause = `it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`;
-    throw fullError(cause, this.#storeAdvice());
+    if (!this.#fits(records, characters)) throw this.fullError(`needs ${characters} more`);
+  }
+
+  /** Returns the error of a full history. `need` ends a sentence on what it has. */
+  fullError(need: string): NonRetryableError {
+    return fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and ${need}`, this.#storeAdvice());
   }
 
   /** Returns a sentence on the payload store, if that would have saved room. */
@@ -299,7 +302,10 @@ export class Store {
   }
 
   hasRoomFor(body: Body): boolean {
-    const characters = encode({ ...body, beganIn: this.origin.format }).length;
+    return this.hasRoom(encode({ ...body, beganIn: this.origin.format }).length);
+  }
+
+  hasRoom(characters: number): boolean {
     return this.#fits(Math.ceil(characters / PART_CHARACTERS), characters);
   }
 
