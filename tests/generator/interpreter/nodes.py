@@ -42,8 +42,10 @@ class Job:
 
     def note(self, kind, tag, choice=None):
         """Write a `traces.Note`. Unlike a call to the provider, that lets no other branch run."""
+        if (routine := ROUTINE.get()) is None:
+            return  # a thread that was left behind continues without the history once its job has succeeded
         note = self.call(kind, tag) | {"worker": self.worker, "start": self.start, "choice": choice, "at": time.time()}
-        note["routine"] = ROUTINE.get().number
+        note["routine"] = routine.number
         note["task"] = ATTEMPT.get().delivery.message["taskId"]
         note["attempt"] = ATTEMPT.get().delivery.message["attempt"]
         with Path("notes").open("a") as notes:
