@@ -81,11 +81,6 @@ class Upload(dict[str, Any]):
         await _in_thread(self.write, signal)
 
 
-def fits(data: Any) -> bool:
-    """Return whether JSON data can be sent without a store."""
-    return len(serialize(_escape(data))) <= INLINE_BYTES
-
-
 def is_reference(data: Any) -> bool:
     """Return whether `unpack` has to read the store."""
     body = _body(data)
@@ -105,12 +100,18 @@ def reference_in_message(data: Any) -> dict[str, Any] | None:
 
 def prepare(store: str | None, data: Any, what: str) -> Any:
     """Like `pack`, but return an `Upload` instead of writing to the store."""
-    return _escape(data) if fits(data) else _upload(store, data, what)
+    inline = _escape(data)
+    content = serialize(inline)
+    if len(content) <= INLINE_BYTES:
+        return inline
+    store = _require_store(store, len(content), what)
+    return Upload(store, content if inline is data else serialize(data), what)
 
 
 def prepare_message(store: str | None, data: Any) -> Any:
     """Return the data of a message, or an `Upload` of it. Raises ResultTooLargeError or ConfigError."""
-    if len(serialize(data)) <= INLINE_BYTES:
+    content = serialize(data)
+    if len(content) <= INLINE_BYTES:
         if reference_in_message(data) is None:
             return data
         if store is None:
@@ -118,7 +119,7 @@ def prepare_message(store: str | None, data: Any) -> Any:
                 f"failed to send the message: it has the form of a {MESSAGE_MARKER} reference. Put it inside another "
                 f"object, or set a payload store with {SETTING}."
             )
-    return _upload(store, data, "the message", MESSAGE_MARKER)
+    return Upload(_require_store(store, len(content), "the message"), content, "the message", MESSAGE_MARKER)
 
 
 def pack(store: str | None, data: Any, what: str, signal: Signal | None = None) -> Any:
@@ -131,12 +132,18 @@ def pack(store: str | None, data: Any, what: str, signal: Signal | None = None) 
         ConfigError: The store cannot be used.
         UnavailableError: The store kept failing.
     """
-    return _escape(data) if fits(data) else _write(store, data, what, signal)
+    if not isinstance(prepared := prepare(store, data, what), Upload):
+        return prepared
+    prepared.write(signal)
+    return dict(prepared)
 
 
 async def apack(store: str | None, data: Any, what: str, signal: Signal | None = None) -> Any:
     """Async version of `pack`."""
-    return _escape(data) if fits(data) else await _in_thread(partial(_write, store, data, what), signal)
+    if not isinstance(prepared := prepare(store, data, what), Upload):
+        return prepared
+    await prepared.awrite(signal)
+    return dict(prepared)
 
 
 def unpack(store: str | None, data: Any, signal: Signal | None = None) -> Any:
@@ -206,19 +213,13 @@ def _escape(data: Any) -> Any:
     return {MARKER: {"inline": data}} if is_reference(data) or _is_escaped(data) else data
 
 
-def _upload(store: str | None, data: Any, what: str, marker: str = MARKER) -> Upload:
+def _require_store(store: str | None, size: int, what: str) -> str:
     if store is None:
         raise ResultTooLargeError(
-            f"failed to store {what}: its size of {len(serialize(_escape(data)))} bytes exceeds {INLINE_BYTES} bytes. "
+            f"failed to store {what}: its size of {size} bytes exceeds {INLINE_BYTES} bytes. "
             f"Set a payload store with {SETTING}, or store the value elsewhere and pass a reference."
         )
-    return Upload(store, serialize(data), what, marker)
-
-
-def _write(store: str | None, data: Any, what: str, signal: Signal | None) -> dict[str, Any]:
-    upload = _upload(store, data, what)
-    upload.write(signal)
-    return dict(upload)
+    return store
 
 
 def _put(files: Any, path: str, content: bytes, options: dict[str, float]) -> None:

@@ -41,6 +41,8 @@ export function isPlainObject(value: unknown): value is Record<string, unknown> 
 export function stringify(value: unknown, root: string, dialect = WIRE): string {
   const parents: unknown[] = [];
   const path: (string | number)[] = [];
+  const prefixes = new Map<string, string>(); // by name, because the rows of a list share their names
+  const writePrefix = (name: string): string => `${writeString(name)}:`;
 
   function reject(what: string): never {
     const segments = path.map((segment) => (typeof segment === 'number' ? `[${segment}]` : `.${segment}`));
@@ -62,13 +64,21 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
   }
 
   function writeObject(object: object): string {
-    if (Array.isArray(object)) return `[${Array.from(object, (item, index) => writeAt(index, item)).join(',')}]`;
+    let text = ''; // appending in a loop takes a fraction of the time of mapping and joining
+    if (Array.isArray(object)) {
+      for (let index = 0; index < object.length; index++) text += (text && ',') + writeAt(index, object[index]);
+      return `[${text}]`;
+    }
     if (!isPlainObject(object)) {
       return dialect.instance?.(object) ?? reject(`an instance of ${object.constructor?.name || 'a class'}`);
     }
-    const entries = Object.entries(object).filter(([, item]) => item !== undefined || dialect.replace);
-    if (dialect.sortKeys) entries.sort(([a], [b]) => (a < b ? -1 : 1));
-    return `{${entries.map(([name, item]) => `${writeString(name)}:${writeAt(name, item)}`).join(',')}}`;
+    const names = Object.keys(object);
+    for (const name of dialect.sortKeys ? names.sort() : names) {
+      const item = object[name];
+      if (item === undefined && !dialect.replace) continue;
+      text += (text && ',') + prefixes.getOrInsertComputed(name, writePrefix) + writeAt(name, item);
+    }
+    return `{${text}}`;
   }
 
   function write(given: unknown): string {

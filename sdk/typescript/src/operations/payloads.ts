@@ -34,6 +34,8 @@ export interface Reference {
 export interface Packed {
   /** A copy of the value, as other processes will read it. */
   data: unknown;
+  /** The JSON text of `data`. */
+  text: string;
   /** What to send to the cluster, after `upload`. */
   sent: unknown;
 }
@@ -117,12 +119,12 @@ export function pack(space: Space, value: unknown, what: 'input' | 'result' | 'm
   const inline = !isMessage && (isReference(data) || isEscaped(data)) ? { [MARKER]: { inline: data } } : data;
   const bytes = Buffer.byteLength(inline === data ? text : payloadText(inline, what));
   const isAmbiguous = isMessage && referenceInMessage(data) !== undefined;
-  if (bytes <= PAYLOAD_BYTES && !isAmbiguous) return { data, sent: inline };
+  if (bytes <= PAYLOAD_BYTES && !isAmbiguous) return { data, text, sent: inline };
   if (hasStore(space)) {
     const content = Buffer.from(text);
     const sent = { [isMessage ? MESSAGE_MARKER : MARKER]: digestOf(content) };
     uploads.set(sent, { content, what });
-    return { data, sent };
+    return { data, text, sent };
   }
   if (isAmbiguous) {
     throw new ConfigError(

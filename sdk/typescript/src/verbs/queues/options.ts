@@ -10,7 +10,7 @@ import { ConfigError } from '../../errors.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import type { LeasedMessage, Message } from '../../operations/consuming/deliveries.js';
 import { currentJob } from '../../operations/job-context.js';
-import { isReference, pack, type Packed, payloadText } from '../../operations/payloads.js';
+import { isReference, pack, type Packed } from '../../operations/payloads.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, Wire } from '../../transport/routes.js';
 import { ttlMs } from '../declarations.js';
@@ -129,9 +129,9 @@ export class JobSettings {
     return this.#hasHandler || currentJob()?.origin.keysSendsByInput ? undefined : keyedBy;
   }
 
-  #content(given: unknown, { data, sent }: Packed, keyedBy: KeyedBy): JobContent {
+  #content(given: unknown, { text, sent }: Packed, keyedBy: KeyedBy): JobContent {
     const { label, partition, perPartition } = this.#options;
-    const preview = isReference(sent) ? checkLabel(payloadText(data, 'input')) : undefined; // the cluster cannot derive it
+    const preview = isReference(sent) ? checkLabel(text) : undefined; // the cluster cannot derive it
     return {
       partition: partition && checkPartition(partition(given)),
       perPartition,
