@@ -229,7 +229,7 @@ def send_model(size: int) -> None:
     reports = inputs.reports(size)
     for _ in rounds():
         for report in reports:
-            queue.send(report)
+            queue.send(report.model_copy(update={"name": name()}))  # an equal input would find its job
 
 
 def return_model(size: int) -> None:
