@@ -22,7 +22,7 @@ from runstate.llm.usage import Api
 from runstate.signals import Flag
 
 RESPONSE_BYTES_MIN = 256 << 10  # about 100,000 tokens, or 10,000 streamed ones
-_BYTES_PER_NUMBER = 13  # in a history, which compresses its 17 digits
+_BYTES_PER_NUMBER = 14  # in a history, which compresses its 17 digits
 _BYTES_PER_BASE64_NUMBER = 6
 
 

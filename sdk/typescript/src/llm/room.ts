@@ -13,7 +13,7 @@ import { type Json, sum, textAt } from './formats/fields.js';
 import type { Api } from './usage.js';
 
 const RESPONSE_BYTES_MIN = 256 << 10; // about 100,000 tokens, or 10,000 streamed ones
-const BYTES_PER_NUMBER = 13; // in a history, which compresses its 17 digits
+const BYTES_PER_NUMBER = 14; // in a history, which compresses its 17 digits
 const BYTES_PER_BASE64_NUMBER = 6;
 
 /** The sizes of one attempt's responses. */
