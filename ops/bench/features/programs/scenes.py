@@ -1,6 +1,7 @@
 """What the cases of the Python programs set up before they are timed."""
 
 import asyncio
+import logging
 import threading
 import time
 from collections.abc import Iterator
@@ -33,15 +34,24 @@ def wait_until_paused(job: runstate.Job[Any]) -> None:
         time.sleep(0.02)
 
 
+async def _send_all(queue: Queue, size: int) -> list[runstate.Job[Any]]:
+    return await asyncio.gather(*map(queue.asend, records(size)))
+
+
 def failed_jobs(size: int) -> Queue:
     """Return a queue with this many failed jobs."""
+    started = threading.Semaphore(0)
 
     @runstate.queue(name(), concurrency=4 * CONCURRENCY)
     async def fail(item: Record) -> None:
+        started.release()
         raise runstate.NonRetryableError(item["title"])
 
-    with serving(fail):
-        fail.gather(records(size), return_exceptions=True)
+    logging.disable(logging.ERROR)  # a traceback for each job would prolong the setup
+    with serving(fail):  # its end waits for the running jobs
+        for _ in asyncio.run(_send_all(fail, size)):
+            started.acquire()
+    logging.disable(logging.NOTSET)
     return fail
 
 
@@ -56,10 +66,7 @@ def waiting_jobs(size: int) -> Queue:
     async def review(item: Record) -> None:
         await runstate.aask([await title(item, number) for number in range(5)])
 
-    async def send_all() -> list[runstate.Job[None]]:
-        return await asyncio.gather(*map(review.asend, records(size)))
-
     with serving(review):
-        for job in asyncio.run(send_all()):
+        for job in asyncio.run(_send_all(review, size)):
             wait_until_paused(job)
     return review
