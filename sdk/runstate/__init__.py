@@ -91,7 +91,7 @@ from runstate.verbs.events import RunEvent
 from runstate.verbs.job_status import JobStatus, WaitsFor
 from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
 from runstate.verbs.jobs import Job, Question
-from runstate.verbs.once import OnceFunction
+from runstate.verbs.once.decorator import OnceFunction
 from runstate.verbs.queues.failures import Failure
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport

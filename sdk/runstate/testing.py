@@ -47,7 +47,8 @@ from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
 from runstate.units import Duration, parse_duration
 from runstate.verbs.durable.fake_failure import failure
-from runstate.verbs.durable.fake_job import EmittedEvent, FakeJob, job
+from runstate.verbs.durable.fake_job import EmittedEvent, FakeJob
+from runstate.verbs.durable.job_block import job
 
 __all__ = ["EmittedEvent", "FakeJob", "Server", "failure", "job", "server"]
 

@@ -141,3 +141,8 @@ class ResourceRef:
     def __str__(self) -> str:
         resource = str(self.id) if self.name is None else repr(self.name)
         return resource if self.key is None else f"{resource} for key {self.key!r}"
+
+
+def is_split(budget: Resource) -> bool:
+    """Return whether the budget keeps a total for each run, or for each value of a tag."""
+    return bool(budget.get("perRun") or budget.get("byTag"))

@@ -22,7 +22,16 @@ from typing import Any, Literal, TypedDict, cast, overload
 from runstate._operations import resource_settings
 from runstate._operations.billing import budgets, spending
 from runstate._operations.billing.settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
-from runstate._operations.lookup import OMITTED, Key, Resource, get_by_name, parse_key, put_by_name, with_named
+from runstate._operations.lookup import (
+    OMITTED,
+    Key,
+    Resource,
+    get_by_name,
+    is_split,
+    parse_key,
+    put_by_name,
+    with_named,
+)
 from runstate._runtime import money, timestamps
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
@@ -251,7 +260,7 @@ async def _keys(space: Space, name: str, order: KeyOrder, limit: int | None, at_
 
 def _check_split(budget: Resource, key: str | None = None) -> None:
     name = budget["name"]
-    if not budgets.is_split(budget):
+    if not is_split(budget):
         raise ConfigError(f"budget {name!r} has no keys, because it was created without per='run' or by=")
     if key is not None and budget.get("perRun") and not key.startswith("scp_"):
         raise ConfigError(f"key: the keys of budget {name!r} are run IDs, not {key!r:.80}; pass the run's run_id()")
@@ -471,7 +480,7 @@ class _Budget:
             return (await space.request("GET", f"/budgets/{budget['id']}", query={"key": text})).body
 
         status = await with_named(space, "budgets", self.name, read)
-        absent = _BALANCE_FIELDS if text is None and budgets.is_split(status) else ()
+        absent = _BALANCE_FIELDS if text is None and is_split(status) else ()
         return cast(BudgetStatus, {field: value for field, value in status.items() if field not in absent})
 
     async def _reservation(self, reservation_id: str) -> _ReserveResult:

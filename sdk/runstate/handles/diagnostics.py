@@ -12,7 +12,32 @@ from typing import Any, TypedDict, cast
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate._transport.encoding import quote_segment
-from runstate.handles.scopes import ScopeStatus
+
+
+class _OptionalScopeFields(TypedDict, total=False):
+    key: str
+    tags: dict[str, str]
+    endedAt: str
+    group: bool
+
+
+class ScopeStatus(_OptionalScopeFields):
+    """The state of a run. Times are in RFC 3339 format.
+
+    Attributes:
+        storedState: The run's own state: `ACTIVE`, `CANCELLED`, `COMPLETED` or `EXPIRED`.
+        effective: The state that applies: that of the run or of its nearest ancestor that has ended, or else `ACTIVE`.
+        key, tags: Present if the run has them. `tags` includes the inherited ones.
+        endedAt, group: When the run itself ended, and whether it belongs to a task group.
+    """
+
+    id: str
+    name: str | None
+    parentId: str | None
+    storedState: str
+    effective: str
+    deadline: str | None
+    createdAt: str
 
 
 class Worker(TypedDict):

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Literal, TypedDict, cast
 
 from runstate._operations import resource_settings
-from runstate._operations.capacity.quotas import Consumption, take_now, wait_and_take
+from runstate._operations.capacity.quotas import Consumption, Mode, take_now, wait_and_take
 from runstate._operations.lookup import OMITTED, Key, KeyCount, ResourceRef, parse_key, put_by_name
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -25,7 +25,6 @@ from runstate.errors import RateLimitError, RunstateError, TimeoutError
 
 TIMEOUT_MS = 30_000
 
-Mode = Literal["FIXED", "SLIDING", "TOKEN_BUCKET"]
 
 logger = logging.getLogger("runstate")
 

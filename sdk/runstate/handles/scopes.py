@@ -27,6 +27,7 @@ from runstate.errors import ConfigError
 from runstate.handles.barriers import BarriersAPI, BlockingBarriersAPI
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef
 from runstate.handles.claims import BlockingClaimRef, ClaimRef
+from runstate.handles.diagnostics import ScopeStatus
 from runstate.handles.groups import BlockingGroupsAPI, GroupsAPI
 from runstate.handles.mailboxes import BlockingMailboxRef, MailboxRef
 from runstate.handles.pools import BlockingPoolRef, PoolRef
@@ -38,32 +39,6 @@ from runstate.units import Duration, parse_duration
 TAGS_MAX = 8
 TAG_CHARACTERS = 128
 _TAG_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
-
-
-class _OptionalScopeFields(TypedDict, total=False):
-    key: str
-    tags: dict[str, str]
-    endedAt: str
-    group: bool
-
-
-class ScopeStatus(_OptionalScopeFields):
-    """The state of a run. Times are in RFC 3339 format.
-
-    Attributes:
-        storedState: The run's own state: `ACTIVE`, `CANCELLED`, `COMPLETED` or `EXPIRED`.
-        effective: The state that applies: that of the run or of its nearest ancestor that has ended, or else `ACTIVE`.
-        key, tags: Present if the run has them. `tags` includes the inherited ones.
-        endedAt, group: When the run itself ended, and whether it belongs to a task group.
-    """
-
-    id: str
-    name: str | None
-    parentId: str | None
-    storedState: str
-    effective: str
-    deadline: str | None
-    createdAt: str
 
 
 class PurgeResult(TypedDict):

@@ -28,7 +28,6 @@ from itertools import islice
 from types import FrameType, MethodType
 from typing import Any
 
-from runstate._operations.billing.budgets import is_split
 from runstate._operations.call_tracking import resuming, save_variables, setting
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.engine.branches import seconds_to_spread
@@ -41,6 +40,7 @@ from runstate._operations.durable.state.routines import (
     outside_history,
 )
 from runstate._operations.job_context import JOB, JobContext
+from runstate._operations.lookup import is_split
 from runstate._operations.pool_work import POOL_JOB, is_settled
 from runstate._runtime.frame_leases import stack
 from runstate._runtime.reporting import report, report_once

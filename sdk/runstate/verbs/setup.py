@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from runstate._operations.capacity.quotas import Mode
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
-from runstate.handles.quotas import Mode
 from runstate.keys import check_name
 from runstate.units import Amount, Per
 from runstate.verbs.budget_settings import parse_budget

@@ -31,8 +31,8 @@ from runstate.keys import NAME_CHARACTERS, check_name, hash_args
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.implicit_steps import current_facts, unless_recorded
 from runstate.verbs.placement import home_of
-from runstate.verbs.queues.job_keys import count_call
 from runstate.verbs.runs import Run, Verbs
+from runstate.verbs.senders import count_call
 
 _keys_in_use: set[tuple[int, str, str]] = set()  # process ID, barrier and arrival key of each waiting call
 

@@ -29,7 +29,6 @@ import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOpti
 import { context, type RunContext } from './verbs/context.js';
 import { currentRun } from './verbs/current-run.js';
 import { ask, type AskOptions, findQuestion, questionsInRun } from './verbs/durable/asking.js';
-import { type Testing, testing } from './verbs/durable/fake-job.js';
 import {
   jobStartedAt,
   jobVersion,
@@ -59,6 +58,7 @@ import { setup, type SetupOptions } from './verbs/setup.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
 import { type RunStatus, status } from './verbs/watching.js';
 import { checkFunction } from './verbs/wrapper.js';
+import { type Testing, testing } from './verbs/durable/job-block.js';
 
 /**
  * A client for one space and run. Creating it sends no request, and its settings are validated on first use.

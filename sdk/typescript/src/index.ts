@@ -69,7 +69,7 @@ export type { StepContent, ToolCall } from './operations/durable/history/content
 export type { JobMessage } from './operations/durable/history/store.js';
 export type { AskOptions } from './verbs/durable/asking.js';
 export type { AnswerOptions, QuestionsOptions } from './verbs/questions.js';
-export type { FakeJob, FakeJobOptions, Testing } from './verbs/durable/fake-job.js';
+export type { FakeJob } from './verbs/durable/fake-job.js';
 export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
 export type { FailedOptions, RetryFailedOptions } from './verbs/queues/failed-jobs.js';
 export type { Failure } from './verbs/queues/failures.js';
@@ -128,7 +128,9 @@ export {
   type TaskResult,
   type TaskStatus,
   TaskTicket,
-  type WaitOptions,
 } from './handles/tasks.js';
+export type { WaitOptions } from './operations/long-poll.js';
+export type { QuotaMode } from './operations/lookup.js';
+export type { FakeJobOptions, Testing } from './verbs/durable/job-block.js';
 export * from './handles/timers.js';
 export * from './handles/work-limits.js';

@@ -116,3 +116,17 @@ export function parse(text: string): unknown {
     /^-?\d+$/.test(source) && !Number.isSafeInteger(value) ? BigInt(source) : value,
   );
 }
+
+/** Serializes a step's result or an error's property. Bodies are opaque to the cluster, so any string is valid. */
+export function toJson(value: unknown): string {
+  return stringify(value, 'result', { ...WIRE, allowsLoneSurrogates: true });
+}
+
+/** Like `toJson`, but returns `undefined` if the value cannot be read or serialized. */
+export function tryJson(read: () => unknown): string | undefined {
+  try {
+    return toJson(read());
+  } catch {
+    return undefined;
+  }
+}

@@ -1,11 +1,12 @@
-"""A worker reads the errors that the TypeScript SDK has recorded."""
+"""A worker reads the errors that the TypeScript SDK or an earlier release has recorded."""
 
 import re
 
 import pytest
 
 from runstate import errors
-from runstate._operations.durable.history.exceptions import rebuild
+from runstate._operations.deadlocks.waits import DeadlockTimeoutError
+from runstate._operations.durable.history.exceptions import describe, rebuild
 from tests.sdk.support.fixtures import cases
 
 
@@ -16,3 +17,9 @@ def test_error_from_typescript_keeps_its_message_and_a_class_of_the_sdk(case):
     assert str(error) == case["message"]
     for name, value in case["fields"].items():
         assert getattr(error, re.sub("([A-Z])", r"_\1", name).lower()) == value
+
+
+def test_internal_error_keeps_its_class_after_its_module_has_moved():
+    recorded = describe(DeadlockTimeoutError("it waits for itself"))
+    recorded["classes"][0][0] = "runstate.elsewhere"
+    assert type(rebuild(recorded)) is DeadlockTimeoutError

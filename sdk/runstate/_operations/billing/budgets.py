@@ -37,11 +37,6 @@ logger = logging.getLogger("runstate")
 Budget = Mapping[str, Any]  # the server's JSON, from `get_by_name`
 
 
-def is_split(budget: Budget) -> bool:
-    """Return whether the budget keeps a total for each run, or for each value of a tag."""
-    return bool(budget.get("perRun") or budget.get("byTag"))
-
-
 def transient_field(reserved_at: float) -> dict[str, bool]:
     """Return the request field that lets the cluster delete a reservation soon after it ends, if that is safe."""
     recent = clock.now() - reserved_at < TRANSIENT_SECONDS

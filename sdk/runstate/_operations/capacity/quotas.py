@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypedDict, cast
+from typing import Any, Literal, TypedDict, cast
 
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.billing.holds import Hold, acquire_hold
@@ -26,6 +26,8 @@ from runstate.errors import TimeoutError, ValidationError
 UNITS_MAX = 2**53 - 1  # in one request
 WAITER_TTL_SECONDS = (5, 3600)  # minimum and maximum
 TTL_MARGIN_SECONDS = 2  # the waiter outlives the caller's timeout, so that the client cancels it first
+
+Mode = Literal["FIXED", "SLIDING", "TOKEN_BUCKET"]
 
 Waiter = Mapping[str, Any]  # the server's JSON
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, get_args, ove
 from runstate._operations.billing.charges import Bill, UnitsBill
 from runstate._operations.billing.holds import hold_stage, record_hold
 from runstate._operations.call_tracking import CallTracker
-from runstate._operations.capacity.quotas import HeldUnits, estimate_requirements, hold_units, wait_and_take
+from runstate._operations.capacity.quotas import HeldUnits, Mode, estimate_requirements, hold_units, wait_and_take
 from runstate._operations.durable.state.routines import keeping_busy
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
 from runstate._runtime.checking import is_checking
@@ -22,7 +22,6 @@ from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
-from runstate.handles.quotas import Mode
 from runstate.keys import check_name
 from runstate.units import Duration, Per, check_count, parse_per
 from runstate.verbs.calls.blocks import BlockVerb, PerCall

@@ -6,7 +6,7 @@ import dataclasses
 import inspect
 import json
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -80,7 +80,9 @@ async def _ask(question: Any, timeout: Duration | None, notify: Notify | None, *
     if notify is not None and blocking and is_async(notify):
         raise ConfigError(_USE_AASK)
     if isinstance(routine, FakeRoutine):
-        announce = None if notify is None else partial(_call_notify, notify, blocking=blocking)
+        announce = (
+            None if notify is None else partial(_announce_fake, routine, data, seconds, notify, blocking=blocking)
+        )
         return await routine.ask(data, seconds, announce)
 
     async def announce_recorded(start: Record, key: str) -> None:
@@ -118,6 +120,16 @@ def _recorded_question(routine: Routine, start: Record, data: Any) -> Question:
         until=None if until is None else datetime.fromtimestamp(until, UTC),
     )
     return with_job(question, Job(delivery.space, delivery.message["taskId"], delivery.queue_id))
+
+
+async def _announce_fake(
+    routine: FakeRoutine, data: Any, seconds: float | None, notify: Notify, key: str, *, blocking: bool
+) -> None:
+    now = datetime.now(UTC)
+    until = None if seconds is None else now + timedelta(seconds=seconds)
+    number = len(routine.execution.job.questions)
+    question = Question(f"qst_{key}", data, "open", "test-job", "test", number, now, until)
+    await _call_notify(notify, question, key, blocking=blocking)
 
 
 async def _call_notify(notify: Notify, question: Question, key: str, *, blocking: bool) -> None:

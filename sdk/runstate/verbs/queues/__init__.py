@@ -1,5 +1,1 @@
 """Job queues: their definition, producers and workers."""
-
-from runstate.verbs.queues.queue import Queue
-
-__all__ = ["Queue"]

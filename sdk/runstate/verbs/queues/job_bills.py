@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate._operations.billing.budgets import Budget, Charge, expiry_fields, is_split, reserve
+from runstate._operations.billing.budgets import Budget, Charge, expiry_fields, reserve
 from runstate._operations.billing.charges import Bill
 from runstate._operations.call_tracking import CallTracker
-from runstate._operations.lookup import get_by_name, with_named
+from runstate._operations.lookup import get_by_name, is_split, with_named
 from runstate._runtime import money
 from runstate._session.session import Space
 from runstate.verbs.jobs import Address

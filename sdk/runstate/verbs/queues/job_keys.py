@@ -18,13 +18,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from runstate import _native
-from runstate._operations.job_context import JOB
 from runstate._operations.lookup import Key, parse_key
-from runstate._runtime import frame_leases
 from runstate.errors import ConfigError, ConflictError, StoppedError
-from runstate.keys import KEY_CHARACTERS, hash_args
+from runstate.keys import KEY_CHARACTERS
 from runstate.verbs.context import RunInfo
 from runstate.verbs.runs import USE, Run
+from runstate.verbs.senders import count_call
 
 SUFFIX_CHARACTERS = 16
 SHARED_STATES = ("PENDING", "RUNNING", "FAILED")  # in which an equal input gets a job in a run with a key
@@ -32,7 +31,7 @@ SHARED_STATES = ("PENDING", "RUNNING", "FAILED")  # in which an equal input gets
 Submitted = Mapping[str, Any]  # the response to a submission, and its `taskKey`
 Submit = Callable[[str], Awaitable[Submitted]]  # takes the job's key
 
-# By the key of an input: the sends of one attempt, and the jobs of one `use` block.
+# By the key of an input: the jobs of one `use` block.
 _counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
 _lock = _native.Lock()
 
@@ -101,29 +100,3 @@ def number_equal_tasks(tasks: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _nth_key(input_key: str, number: int) -> str:
     return input_key if number == 1 else f"{input_key}-{number}"
-
-
-def count_call(identity: str) -> str:
-    """Return what identifies this call in each attempt of the innermost `once` function or job, or "" outside one."""
-    if (sender := _find_sender()) is None:
-        return ""
-    attempt, shared = sender
-    with _lock:
-        counts = _counts.setdefault(attempt, Counter())
-        counts[identity] += 1
-        return hash_args([*shared, counts[identity]])
-
-
-def _find_sender() -> tuple[object, list[str]] | None:
-    """Return the sender's present attempt, and what all its attempts share."""
-    job = JOB.get()
-    for lease in reversed(frame_leases.inherited_leases()):
-        if job is not None and lease is job.delivery.lease:
-            break
-        if lease.work_id is not None:
-            return lease, [lease.body["key"], lease.work_id]
-    if job is None:
-        return None
-    message = job.delivery.message
-    # An imported `originId` alone can be another job's. What `consume` receives has none.
-    return job, [message["originId"], message["taskKey"]] if "originId" in message else [message["id"]]

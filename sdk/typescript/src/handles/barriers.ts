@@ -6,10 +6,9 @@
 
 import { type Abortable, checkOptions } from '../arguments.js';
 import { BarrierCancelledError, TimeoutError } from '../errors.js';
-import { type Poll, pollWhile } from '../operations/long-poll.js';
+import { type Poll, pollWhile, startWait, type WaitOptions } from '../operations/long-poll.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { startWait, type WaitOptions } from './tasks.js';
 
 export type BarrierStatus = Wire<'BarrierView'>;
 

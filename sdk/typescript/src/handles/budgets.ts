@@ -11,7 +11,7 @@
 import { type Abortable, checkCount, checkName, checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../money.js';
-import { type Budget, isSplit, reserve } from '../operations/billing/budgets.js';
+import { reserve } from '../operations/billing/budgets.js';
 import {
   BUDGET_OPTIONS,
   type BudgetChanges,
@@ -28,7 +28,7 @@ import {
   type SpendingRow,
 } from '../operations/billing/spending.js';
 import { checkKey, keyOption, type LimitKey } from '../operations/limit-keys.js';
-import { putByName, withBudget } from '../operations/lookup.js';
+import { type Budget, isSplit, putByName, withBudget } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { ResponseOf, Wire } from '../transport/routes.js';

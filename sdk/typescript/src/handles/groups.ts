@@ -8,11 +8,11 @@
 import { checkOptions, type Moment, timestamp } from '../arguments.js';
 import { TimeoutError } from '../errors.js';
 import { waiting } from '../operations/deadlocks/waits.js';
-import { type Poll, pollWhile } from '../operations/long-poll.js';
+import { type Poll, pollWhile, startWait, type WaitOptions } from '../operations/long-poll.js';
 import { mailboxIdOf } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { startWait, TASK_OPTIONS, taskFields, type TaskOptions, TaskTicket, type WaitOptions } from './tasks.js';
+import { TASK_OPTIONS, taskFields, type TaskOptions, TaskTicket } from './tasks.js';
 
 export type GroupStatus = Wire<'GroupView'>;
 /** `SUCCEEDED` or `FAILED`, because of `accepted`, `unreachable`, `all_terminal`, `deadline` or `scope_cancelled`. */

@@ -6,15 +6,13 @@ import { TimeoutError } from '../errors.js';
 import { waitAndTake } from '../operations/capacity/quotas.js';
 import { currentJob } from '../operations/job-context.js';
 import { type Keyed, keyOption, withKey } from '../operations/limit-keys.js';
-import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
+import { describeRef, type QuotaMode, type ResourceRef, withId } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 
 export type QuotaSettings = Wire<'AllowanceSettings'>;
 export type QuotaStatus = Wire<'AllowanceView'>;
-/** Consecutive windows, a sliding window, or continuous refill. */
-export type QuotaMode = QuotaSettings['mode'];
 /** Units that were taken, and the units `remaining` in the window afterwards. */
 export type Consumption = Wire<'AllowanceConsumed'>;
 

@@ -1,13 +1,13 @@
 /** A task has one stored result, however many attempts it takes. A ticket is a handle for reading that result. */
 
-import { type Abortable, checkMs, checkOptions, type Moment, show, timestamp } from '../arguments.js';
+import { type Abortable, type Moment, show, timestamp } from '../arguments.js';
 import { ConfigError, TimeoutError } from '../errors.js';
 import { waiting } from '../operations/deadlocks/waits.js';
 import { copyPayload } from '../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
-import { now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
+import { type WaitOptions, startWait } from '../operations/long-poll.js';
 
 export type TaskStatus = Task;
 /** The pools, quotas and budgets that admission acquires atomically with a task. */
@@ -17,11 +17,6 @@ export type TaskRequirements = Wire<'Requirements'>;
 export type TaskResult<R = unknown> =
   | { state: 'SUCCEEDED'; outcome: R; reason: null }
   | { state: 'FAILED' | 'CANCELLED' | 'EXPIRED'; outcome: null; reason: string | null };
-
-export interface WaitOptions extends Abortable {
-  /** The maximum wait. Defaults to 30,000, and to 60,000 for a barrier. */
-  timeoutMs?: number | undefined;
-}
 
 export interface TaskOptions extends Abortable {
   /** Identifies the task in its run. Submitting the same key again returns the existing task, even if it has ended. */
@@ -63,16 +58,6 @@ export function taskFields(input: unknown, options: TaskOptions): Wire<'GroupsSu
     priority,
     delaySeconds,
   };
-}
-
-/** Validates the options of a wait, and starts its timeout. */
-export function startWait(
-  options: WaitOptions,
-  what: string,
-  defaultMs = 30_000,
-): { timeoutMs: number; until: number; signal: AbortSignal | undefined } {
-  const { timeoutMs = defaultMs, signal } = checkOptions(options, ['timeoutMs', 'signal'], what);
-  return { timeoutMs, until: now() + checkMs(timeoutMs, 'timeoutMs'), signal };
 }
 
 /** One task. `run.task(id)` recreates the ticket after a restart or in another process. */

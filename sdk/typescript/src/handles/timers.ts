@@ -15,10 +15,9 @@ import {
   TimeoutError,
 } from '../errors.js';
 import { createOrUndo } from '../operations/background-retry.js';
-import { type Poll, pollWhile } from '../operations/long-poll.js';
+import { type Poll, pollWhile, startWait, type WaitOptions } from '../operations/long-poll.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { startWait, type WaitOptions } from './tasks.js';
 
 export type TimerStatus = Wire<'TimerView'>;
 

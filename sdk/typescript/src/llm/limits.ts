@@ -9,12 +9,12 @@ import { noteDeclared } from '../operations/billing/spending.js';
 import type { Space } from '../session/space.js';
 import { type OptionalBudget, parseBudget } from '../verbs/budget-settings.js';
 import { checkAtServe, declare } from '../verbs/declarations.js';
-import type { Named } from '../verbs/holds.js';
 import type { TokenEstimate } from './estimates.js';
 import { findEntry } from './model-names.js';
 import { ALL_PAUSES, keysFor, type Pause } from './pauses.js';
 import { readStored, type StoredLimits } from './stored-limits.js';
 import type { Demand } from './usage.js';
+import type { Named } from '../operations/lookup.js';
 
 // A hold waits for the first quota that is short, so the narrowest come first.
 const QUOTAS = { outputTpm: 'output_tpm', inputTpm: 'input_tpm', tpm: 'tpm', rpm: 'rpm' } as const;

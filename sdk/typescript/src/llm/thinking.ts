@@ -5,8 +5,7 @@
  * again with `drop_block`, which drops the blocks that no longer apply.
  */
 
-import { parse } from '../json.js';
-import { toJson } from '../operations/durable/history/exceptions.js';
+import { parse, toJson } from '../json.js';
 import { type Json, objectAt } from './formats/fields.js';
 import { isSigned } from './requests.js';
 

@@ -7,6 +7,7 @@ import { timings } from '../runtime/timings.js';
 import type { Space } from '../session/space.js';
 import type { SendOptions } from '../transport/transport.js';
 import { duringAttempt } from './job-context.js';
+import { type Abortable, checkMs, checkOptions } from '../arguments.js';
 
 export const HOLD_MS_MAX = 30_000; // the server's limit on a long poll
 export const HOLD_MS = 25_000;
@@ -59,4 +60,19 @@ export function pollWhile<T>(space: Space, poll: Poll<T>, waits: (found: T) => b
     }
   };
   return until > now() ? duringAttempt(wait.signal, repeat, wait.isForJob) : repeat(wait.signal);
+}
+
+export interface WaitOptions extends Abortable {
+  /** The maximum wait. Defaults to 30,000, and to 60,000 for a barrier. */
+  timeoutMs?: number | undefined;
+}
+
+/** Validates the options of a wait, and starts its timeout. */
+export function startWait(
+  options: WaitOptions,
+  what: string,
+  defaultMs = 30_000,
+): { timeoutMs: number; until: number; signal: AbortSignal | undefined } {
+  const { timeoutMs = defaultMs, signal } = checkOptions(options, ['timeoutMs', 'signal'], what);
+  return { timeoutMs, until: now() + checkMs(timeoutMs, 'timeoutMs'), signal };
 }

@@ -7,7 +7,7 @@
 
 import { NotFoundError } from '../errors.js';
 import type { Space } from '../session/space.js';
-import { type BodyOf, operation, type RequestParts, type ResponseOf } from '../transport/routes.js';
+import { type BodyOf, operation, type RequestParts, type ResponseOf, type Wire } from '../transport/routes.js';
 
 /** The collection of a resource in the HTTP API. */
 export type Kind = 'allowances' | 'permits' | 'budgets' | 'mailboxes';
@@ -112,4 +112,21 @@ export async function mailboxIdOf(space: Space, ref: ResourceRef, signal?: Abort
 /** Names a resource in messages. */
 export function describeRef(ref: ResourceRef): string {
   return 'id' in ref ? ref.id : `'${ref.name}'`;
+}
+
+/** Consecutive windows, a sliding window, or continuous refill. */
+export type QuotaMode = Wire<'AllowanceSettings'>['mode'];
+
+export type BudgetFields = Wire<'BudgetsDeclareRequest'>;
+
+export type Budget = Wire<'BudgetSettings'>;
+
+/** Returns whether the budget keeps a total for each run, or for each value of a tag. */
+export function isSplit({ perRun, byTag }: Budget): boolean {
+  return Boolean(perRun || byTag);
+}
+
+export interface Named<K extends Kind> {
+  name: string;
+  settings: SettingsOf<K>;
 }

@@ -3,13 +3,9 @@
 import { checkOptions } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import type { Amount } from '../money.js';
-import {
-  BUDGET_OPTIONS,
-  type BudgetDeclaration,
-  type BudgetFields,
-  budgetFields,
-} from '../operations/billing/settings.js';
+import { BUDGET_OPTIONS, type BudgetDeclaration, budgetFields } from '../operations/billing/settings.js';
 import type { Space } from '../session/space.js';
+import type { BudgetFields } from '../operations/lookup.js';
 
 /** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
 export type OptionalBudget = { [K in keyof BudgetDeclaration]?: BudgetDeclaration[K] | undefined };

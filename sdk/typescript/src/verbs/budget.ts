@@ -5,14 +5,7 @@ import { hasCode } from '../codes.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { BudgetExceededError, ConfigError, type RunstateError } from '../errors.js';
 import { type Amount, formatAmount, parseAmount } from '../money.js';
-import {
-  type Budget,
-  Charge,
-  chargeable,
-  expiryFields,
-  release,
-  reserveForCall,
-} from '../operations/billing/budgets.js';
+import { Charge, chargeable, expiryFields, release, reserveForCall } from '../operations/billing/budgets.js';
 import { type Account, Bill } from '../operations/billing/charges.js';
 import type { HoldRequest, Hold } from '../operations/billing/holds.js';
 import { BUDGET_OPTIONS } from '../operations/billing/settings.js';
@@ -23,10 +16,11 @@ import { declaredBudget, type OptionalBudget } from './budget-settings.js';
 import type { CallHooks } from './calls/hooks.js';
 import { noteRefusal } from './context.js';
 import { alreadyDeclared, checkAtServe, declare, withDeclared } from './declarations.js';
-import { holdDeclared, holdStage, type Named } from './holds.js';
+import { holdDeclared, holdStage } from './holds.js';
 import { checkBudgets } from './owners.js';
 import type { Run } from './runs.js';
 import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
+import type { Budget, Named } from '../operations/lookup.js';
 
 export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[], R = unknown>
   extends OptionalBudget, Abortable {

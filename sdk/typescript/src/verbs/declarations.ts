@@ -8,11 +8,11 @@
 import { checkCount, show } from '../arguments.js';
 import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
 import { AuthError, ConfigError, ConflictError, NotFoundError } from '../errors.js';
-import type { QuotaMode } from '../handles/quotas.js';
 import {
   getByName,
   type Kind,
   putByName,
+  type QuotaMode,
   type ResourceOf,
   type SettingsOf,
   withCurrent,

@@ -4,16 +4,11 @@ import { NotFoundError, ValidationError } from '../errors.js';
 import { formatAmount } from '../money.js';
 import { adopt, giveBack, overtime } from '../operations/acquire.js';
 import { acquireHold, type HoldRequest, holdResource, type Requirements, Hold } from '../operations/billing/holds.js';
-import { type Kind, type SettingsOf, uncache } from '../operations/lookup.js';
+import { type Kind, type Named, uncache } from '../operations/lookup.js';
 import { clamp } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { CallHooks, Stage } from './calls/hooks.js';
 import { declare } from './declarations.js';
-
-export interface Named<K extends Kind> {
-  name: string;
-  settings: SettingsOf<K>;
-}
 
 export interface Needs {
   /** `units` is an estimate. The hold acquires at least one unit, and at most the quota's limit. */

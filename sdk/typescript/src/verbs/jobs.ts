@@ -34,17 +34,12 @@ import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
 import { offerMessage } from './offers.js';
-import {
-  type AnswerOptions,
-  listQuestions,
-  type QuestionFields,
-  type QuestionRow,
-  type QuestionsOptions,
-} from './questions.js';
+import { type AnswerOptions, listQuestions, type QuestionRow, type QuestionsOptions } from './questions.js';
 import type { JobRequest } from './queues/options.js';
 import { usedRun } from './runs.js';
 import { EXTRAS, extrasOf, iterate, type Piece, type StreamOptions } from './streams/pieces.js';
 import type { Within } from './within.js';
+import type { QuestionFields } from '../operations/durable/questions.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {

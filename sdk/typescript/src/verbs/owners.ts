@@ -7,15 +7,14 @@
  */
 
 import { ConfigError, NonRetryableError } from '../errors.js';
-import type { Budget } from '../operations/billing/budgets.js';
 import { markFinal } from '../operations/consuming/verdicts.js';
 import { type Execution, runningAttempts } from '../operations/durable/state/routines.js';
 import { currentJob } from '../operations/job-context.js';
 import { callStorage } from '../runtime/call-state.js';
 import { followsUse, hasJobOrRun } from './current-run.js';
 import { alreadyDeclared } from './declarations.js';
-import type { Named } from './holds.js';
 import { type Run, usedRun } from './runs.js';
+import type { Budget, Named } from '../operations/lookup.js';
 
 const REMEDY =
   "If a queue or a framework's runtime does this work for a job, create that inside the handler, or pass it the work " +

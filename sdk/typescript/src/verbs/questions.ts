@@ -11,31 +11,6 @@ const ID = /^[\w-]{1,64}$/;
 /** A question as the HTTP API returns it. */
 export type QuestionRow = Wire<'QuestionView'>;
 
-/** The enumerable properties of a question. They are JSON, so its times are strings. */
-export interface QuestionFields<Data = unknown> {
-  /** Its ID, which is safe in a URL. It stays the same through retries, a backup and an export. */
-  readonly id: string;
-  /** What was asked. Treat it as untrusted. It is `null` once the job's content has been deleted. */
-  readonly data: Data;
-  /**
-   * `open` while it takes an answer. `withdrawn` means that its call was cancelled, or that its step has ended or was
-   * discarded. `ended` means that its job has ended.
-   */
-  readonly state: 'open' | 'answered' | 'expired' | 'withdrawn' | 'ended';
-  /** The ID of the job that has asked it. */
-  readonly jobId: string;
-  /** That job's label, or a short form of its input. */
-  readonly label: string;
-  /** Its number in `Job.steps`. */
-  readonly step: number;
-  /** When it was asked, in RFC 3339. */
-  readonly since: string;
-  /** Its deadline, in RFC 3339. */
-  readonly until: string | null;
-  /** The `by` of its answer. */
-  readonly answeredBy: string | null;
-}
-
 export interface QuestionsOptions extends Abortable {
   /** The maximum number of questions. By default, all are returned. */
   limit?: number | undefined;

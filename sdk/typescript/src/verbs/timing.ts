@@ -21,8 +21,8 @@ import { isChecking } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
 import { currentFacts, unlessRecorded } from './implicit-steps.js';
 import { homeOf } from './placement.js';
-import { countCall } from './queues/job-keys.js';
 import type { Run } from './runs.js';
+import { countCall } from './senders.js';
 
 export interface SleepOptions extends Abortable {
   /** The time to wake, instead of a duration. */

@@ -15,10 +15,14 @@ from functools import reduce
 from typing import Any
 
 from runstate import errors
+from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.deadlocks.waits import DeadlockTimeoutError
 
 REDACTED = "[redacted]"
 
 _DEPTH_MAX = 4
+# A step can raise these. Their modules are internal, so a history may name another one.
+_INTERNAL_CLASSES = {kind.__name__: kind for kind in (DeadlockTimeoutError, RetryLater)}
 _ATTRIBUTES = {  # of the SDK's errors, by their names in TypeScript
     "code": "code",
     "status": "status",
@@ -85,7 +89,7 @@ def rebuild(description: Mapping[str, Any] | str) -> Exception:
     args = literals.pop("args", description["args"])
     for module, name in description["classes"]:
         with suppress(Exception):
-            kind: Any = reduce(lambda owner, part: vars(owner)[part], name.split("."), sys.modules[module])
+            kind = _find_class(module, name)
             if issubclass(kind, Exception):
                 error: Exception = kind.__new__(kind, *args)
                 error.args = tuple(args)
@@ -94,6 +98,12 @@ def rebuild(description: Mapping[str, Any] | str) -> Exception:
                 return error
         args = [description["text"]]  # a base class would not know how to word them
     return Exception(*args)
+
+
+def _find_class(module: str, name: str) -> Any:
+    if module.startswith("runstate.") and name in _INTERNAL_CLASSES:
+        return _INTERNAL_CLASSES[name]
+    return reduce(lambda owner, part: vars(owner)[part], name.split("."), sys.modules[module])
 
 
 def _from_typescript(description: Mapping[str, Any]) -> Exception:

@@ -18,19 +18,12 @@ import type { Wire } from '../../transport/routes.js';
 import { createOrUndo, sendCharge, sendWithRetries } from '../background-retry.js';
 import { sendAlone, type SendEnd } from '../endings.js';
 import { callingJob } from '../job-context.js';
-import { getByName, uncache } from '../lookup.js';
+import { type Budget, getByName, uncache } from '../lookup.js';
 import type { Account } from './charges.js';
 
 const SETTLE_MS = 3_600_000;
 const KEPT_MS = 86_400_000; // an expired reservation is kept for this long
 const MINOR_MAX = 2n ** 63n - 1n;
-
-export type Budget = Wire<'BudgetSettings'>;
-
-/** Returns whether the budget keeps a total for each run, or for each value of a tag. */
-export function isSplit({ perRun, byTag }: Budget): boolean {
-  return Boolean(perRun || byTag);
-}
 
 type Expiry = Pick<Wire<'BudgetStep'>, 'settleBy' | 'messageId' | 'onExpiry'>;
 

@@ -2,7 +2,7 @@
 
 import type { BudgetExceededError } from '../../errors.js';
 import { callStorage } from '../../runtime/call-state.js';
-import { tryJson } from '../durable/history/exceptions.js';
+import { tryJson } from '../../json.js';
 
 const OF_A_KEY = /budget [\\'"].{1,600}?\][\\'"]+ has [\d.]+ of /; // the cluster's message, maybe escaped
 const QUOTED_LETTERS = 4; // of a message after the budget's name: "has" and a digit, or the start of a key

@@ -5,6 +5,7 @@ import { ConfigError, ConflictError } from '../../errors.js';
 import { type Amount, decimalToMinor, formatAmount, minorUnit, parseAmount } from '../../money.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
+import type { BudgetFields } from '../lookup.js';
 
 export type BudgetPeriod = 'day' | 'week' | 'month' | 'never';
 
@@ -36,8 +37,6 @@ export interface BudgetChanges {
 }
 
 export const BUDGET_OPTIONS = ['limit', 'per', 'by', 'warnAt', 'currency', 'scale'] as const;
-
-export type BudgetFields = Wire<'BudgetsDeclareRequest'>;
 
 const PERIODS = { day: 'DAY', week: 'WEEK', month: 'MONTH', never: 'NEVER' } as const;
 

@@ -5,9 +5,8 @@ import { ConfigError, ConflictError, NotFoundError } from '../../errors.js';
 import { formatAmount, parseAmount } from '../../money.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
-import { putByName } from '../lookup.js';
+import { type BudgetFields, putByName } from '../lookup.js';
 import { isMissingRun } from '../purges.js';
-import type { BudgetFields } from './settings.js';
 
 const PAGE_ROWS = 1000;
 const READS_MAX = 3;

@@ -1,7 +1,7 @@
 /** Replays or runs one step of a durable job. */
 
 import { DivergedError, NonRetryableError } from '../../errors.js';
-import { NotJson, parse, stringify } from '../../json.js';
+import { NotJson, parse, stringify, toJson } from '../../json.js';
 import { hashArguments, WITH_TIMES } from '../../keys.js';
 import { sleep } from '../../runtime/clock.js';
 import { describeError, redact } from '../../runtime/log.js';
@@ -10,7 +10,7 @@ import { markFinal } from '../consuming/verdicts.js';
 import { shorten } from './history/content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
-import { describe, type Description, rebuild, toJson } from './history/exceptions.js';
+import { describe, type Description, rebuild } from './history/exceptions.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
 import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
 import { regions } from './state/regions.js';

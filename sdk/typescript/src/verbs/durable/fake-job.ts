@@ -1,41 +1,21 @@
-/** A stand-in for a durable job, in which a unit test calls a tool without a cluster. */
+/** Keeps the steps, waits, questions and events of `testing.job` in memory, in place of a history. */
 
-import { checkCount, checkName, checkOptions, checkWork, show } from '../../arguments.js';
+import { show } from '../../arguments.js';
 import { ConfigError, ValidationError } from '../../errors.js';
-import { isPlainObject, parse } from '../../json.js';
+import { parse, toJson } from '../../json.js';
 import { hashArguments } from '../../keys.js';
-import { CallTracker } from '../../operations/call-tracking.js';
 import { classify } from '../../operations/consuming/verdicts.js';
-import { toJson } from '../../operations/durable/history/exceptions.js';
 import { resultBody, resultOf, type Step } from '../../operations/durable/flows.js';
 import type { Body } from '../../operations/durable/history/rules.js';
 import { endsAttempt } from '../../operations/durable/tries.js';
 import type { JobMessage } from '../../operations/durable/history/store.js';
 import { copyJson } from '../../operations/payloads.js';
 import { callStorage } from '../../runtime/call-state.js';
-import { context, contexts, type RunContext } from '../context.js';
-import type { QuestionFields } from '../questions.js';
-import type { Failure } from '../queues/failures.js';
-import { fakeFailure, type FakeFailureOptions } from './fake-failure.js';
+import { context } from '../context.js';
+import type { QuestionFields } from '../../operations/durable/questions.js';
 
 const EVENT_BYTES_MAX = 4096; // the cluster's limit
 const KEY_CHARACTERS = 32;
-
-export interface FakeJobOptions {
-  /**
-   * The array of what `ask` returns, in the order of its calls, or a function from a question's data to its answer.
-   * `null` stands for a timeout. With no answer left, `ask` throws `ConfigError`.
-   */
-  // eslint-disable-next-line @typescript-eslint/no-explicit-any -- the test knows what its tool asks
-  answers?: readonly unknown[] | ((question: any) => unknown) | undefined;
-  /**
-   * For each topic, the array of its messages. They count as sent in the order of the object's properties. With none
-   * left, a wait returns `null` at once if it has a timeout, and otherwise throws `ConfigError`.
-   */
-  messages?: Readonly<Record<string, readonly unknown[]>> | undefined;
-  /** What `jobVersion` returns. Defaults to 1. */
-  version?: number | undefined;
-}
 
 /** What the function of `testing.job` has done. */
 export interface FakeJob {
@@ -45,30 +25,8 @@ export interface FakeJob {
   readonly questions: unknown[];
 }
 
-/** Helpers for unit tests. */
-export interface Testing {
-  /**
-   * Calls a function as if it were the handler of a durable job, and returns its result. It needs no server.
-   *
-   * `context`, `step`, `ask`, `receive`, `receiveAny`, `emit`, `jobVersion` and `jobStartedAt` work in the function.
-   * Calls that need a cluster, such as those of `once`, `budget` or a queue, behave as they do outside it.
-   *
-   * @example
-   * const result = await runstate.testing.job({ answers: [true] }, () => refund('17'));
-   */
-  job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>>;
-
-  /**
-   * Returns a `Failure` to call a hook with. Inside `job`, that needs no server.
-   *
-   * @example
-   * await runstate.testing.job({}, () => apologize(runstate.testing.failure(order, { steps: [['reserve', 'seat 7']] })));
-   */
-  failure<I>(input: I, options?: FakeFailureOptions): Failure<I>;
-}
-
 /** What the routines of a fake job share. */
-interface Execution {
+export interface FakeExecution {
   job: FakeJob;
   pending: JobMessage[];
   /** Returns the answer to a question, given its number from 1. */
@@ -81,69 +39,7 @@ interface Execution {
   results: Map<string, Body>;
 }
 
-const fakeRoutines = callStorage<FakeRoutine>();
-
-export const testing: Testing = {
-  failure: fakeFailure,
-  async job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>> {
-    const {
-      answers = [],
-      messages = {},
-      version = 1,
-    } = checkOptions(options, ['answers', 'messages', 'version'], 'testing.job');
-    checkWork(fn, 'testing.job');
-    const execution: Execution = {
-      job: { events: [], questions: [] },
-      pending: parseMessages(messages),
-      answer: parseAnswers(answers),
-      version: checkCount(version, 'version'),
-      startedAtMs: Date.now(),
-      outcomes: new Map(),
-      results: new Map(),
-    };
-    const handler: RunContext = {
-      run: { id: 'test-run', name: 'test', key: undefined, tags: {} },
-      signal: new AbortController().signal,
-      attempt: 1,
-      key: 'test-key',
-      jobId: 'test-job',
-      throwIfLost() {},
-    };
-    const frame = { context: handler, call: new CallTracker(), outer: undefined };
-    return await contexts.run(frame, () => fakeRoutines.run(new FakeRoutine(execution, 'test-key'), fn, execution.job));
-  },
-};
-
-function parseAnswers(answers: unknown): Execution['answer'] {
-  if (typeof answers === 'function') return (question) => (answers as (question: unknown) => unknown)(question);
-  if (!Array.isArray(answers)) {
-    throw new ConfigError(`answers: must be an array, such as [true], or a function, not ${show(answers)}`);
-  }
-  return (question, number) => {
-    if (number <= answers.length) return answers[number - 1] as unknown;
-    throw new ConfigError(
-      `ask: no answer is left for ${show(question)}. Add one with testing.job({ answers: [...] }, fn), or null for a timeout.`,
-    );
-  };
-}
-
-function parseMessages(messages: unknown): JobMessage[] {
-  if (!isPlainObject(messages)) {
-    throw new ConfigError(`messages: must map topics to arrays, such as { approval: [true] }, not ${show(messages)}`);
-  }
-  return Object.entries(messages).flatMap(([topic, values]) => {
-    checkName(topic, 'topic');
-    if (!Array.isArray(values)) {
-      throw new ConfigError(`messages: topic '${topic}' needs an array of messages; pass [${show(values)}]`);
-    }
-    return Array.from(values, (value: unknown) => {
-      if (value !== undefined && value !== null) return { topic, data: copyJson(value, 'message') };
-      throw new ConfigError(
-        `messages: topic '${topic}' has ${value}, but receive returns null at a timeout; to test one, omit it`,
-      );
-    });
-  });
-}
+export const fakeRoutines = callStorage<FakeRoutine>();
 
 function fakeQuestion(key: string, data: unknown, step: number, ms: number): QuestionFields {
   const id = `qst_${key}`;
@@ -159,11 +55,11 @@ export function fakeRoutine(): FakeRoutine | undefined {
 }
 
 /** The test's function, or one try of a step. As in a real job, a later try gets the outcomes of the nested calls. */
-class FakeRoutine {
+export class FakeRoutine {
   readonly #calls = new Map<string, number>();
 
   constructor(
-    readonly execution: Execution,
+    readonly execution: FakeExecution,
     readonly key: string,
   ) {}
 

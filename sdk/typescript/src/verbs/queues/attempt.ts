@@ -8,7 +8,7 @@
 import { hasCode } from '../../codes.js';
 import { ConfigError, DivergedError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorToDecimal, parseAmount } from '../../money.js';
-import { type Budget, Charge, isSplit, reserveForCall } from '../../operations/billing/budgets.js';
+import { Charge, reserveForCall } from '../../operations/billing/budgets.js';
 import { Bill } from '../../operations/billing/charges.js';
 import { type CallTracker, abortsWork } from '../../operations/call-tracking.js';
 import { RetryLater } from '../../operations/consuming/delays.js';
@@ -23,7 +23,7 @@ import { Execution } from '../../operations/durable/state/routines.js';
 import { Store } from '../../operations/durable/history/store.js';
 import { loadRecorded } from '../../operations/durable/engine/stored-values.js';
 import type { JobContext } from '../../operations/job-context.js';
-import { getByName, withBudget } from '../../operations/lookup.js';
+import { type Budget, getByName, isSplit, withBudget } from '../../operations/lookup.js';
 import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';

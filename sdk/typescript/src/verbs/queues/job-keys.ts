@@ -13,22 +13,18 @@
 import { randomBytes } from 'node:crypto';
 import { show } from '../../arguments.js';
 import { ConfigError, ConflictError, StoppedError } from '../../errors.js';
-import { hashArguments, KEY_CHARACTERS } from '../../keys.js';
-import { currentJob } from '../../operations/job-context.js';
+import { KEY_CHARACTERS } from '../../keys.js';
 import { callStorage } from '../../runtime/call-state.js';
 import type { Wire } from '../../transport/routes.js';
-import { contexts } from '../context.js';
 import type { Run } from '../runs.js';
+import { type Counts, increment, countCall } from '../senders.js';
 
 const SUFFIX_CHARACTERS = 16;
 const SHARED_STATES = ['PENDING', 'RUNNING', 'FAILED']; // in which an equal input gets a job in a run with a key
 
 export type Submitted = Wire<'TaskSubmitted'> & { taskKey: string };
 type Submit = (taskKey: string) => Promise<Submitted>;
-/** A number for each key of an input. */
-type Counts = Map<string, number>;
 
-const sendsByAttempt = new WeakMap<object, Counts>();
 const jobsOfBlock = callStorage<Counts>();
 
 /** Runs the function of one `use` call. */
@@ -106,30 +102,4 @@ export function numberEqualRequests<T extends { taskKey: string }>(requests: T[]
 
 function nthKey(inputKey: string, number: number): string {
   return number === 1 ? inputKey : `${inputKey}-${number}`;
-}
-
-function increment(counts: Counts, inputKey: string): number {
-  const count = (counts.get(inputKey) ?? 0) + 1;
-  counts.set(inputKey, count);
-  return count;
-}
-
-/** Returns what identifies this call in each attempt of the innermost `once` function or job, if there is one. */
-export function countCall(identity: string): string | undefined {
-  const sender = findSender();
-  if (sender === undefined) return undefined;
-  if (!sendsByAttempt.has(sender.attempt)) sendsByAttempt.set(sender.attempt, new Map());
-  return hashArguments([...sender.identity, increment(sendsByAttempt.get(sender.attempt)!, identity)]);
-}
-
-/** Returns the sender's present attempt, and what all its attempts share. */
-function findSender(): { attempt: object; identity: unknown[] } | undefined {
-  const job = currentJob();
-  for (let frame = contexts.getStore(); frame && frame.context.jobId === job?.jobId; frame = frame.outer) {
-    const { once } = frame.call;
-    if (once) return { attempt: once, identity: [once.key, once.workId] };
-  }
-  if (job === undefined) return undefined;
-  // An imported `originId` alone can be another job's. What `consume` receives has none.
-  return { attempt: job, identity: job.originId ? [job.originId, job.taskKey] : [job.delivery.message.id] };
 }

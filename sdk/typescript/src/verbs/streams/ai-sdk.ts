@@ -1,7 +1,6 @@
 /** The AI SDK's UI message stream: one message with one step, from the start of the job's stream. */
 
-import { parse } from '../../json.js';
-import { toJson } from '../../operations/durable/history/exceptions.js';
+import { parse, toJson } from '../../json.js';
 import { ChatEncoder, type ChatPart, type Chunk } from './chat-formats.js';
 import { type Ending, errorText, event } from './sse-formats.js';
 

@@ -5,7 +5,7 @@
  */
 
 import * as errors from '../../../errors.js';
-import { parse, stringify, WIRE } from '../../../json.js';
+import { parse, toJson, tryJson } from '../../../json.js';
 import { describeError, isError, redact } from '../../../runtime/log.js';
 
 const DEPTH_MAX = 4;
@@ -43,20 +43,6 @@ interface PythonDescription {
   classes: [module: string, name: string][];
   text: string;
   attributes: Record<string, unknown>;
-}
-
-/** Serializes a step's result or an error's property. Bodies are opaque to the cluster, so any string is valid. */
-export function toJson(value: unknown): string {
-  return stringify(value, 'result', { ...WIRE, allowsLoneSurrogates: true });
-}
-
-/** Like `toJson`, but returns `undefined` if the value cannot be read or serialized. */
-export function tryJson(read: () => unknown): string | undefined {
-  try {
-    return toJson(read());
-  } catch {
-    return undefined;
-  }
 }
 
 /** The prefixes keep apart classes with the same name, such as a library's `NotFoundError` and the SDK's. */

@@ -5,9 +5,8 @@
  * clock, block in the loop over a model's stream, and make the responses before them final.
  */
 
-import { parse } from '../../../json.js';
+import { parse, toJson } from '../../../json.js';
 import { hashArguments } from '../../../keys.js';
-import { toJson } from './exceptions.js';
 import { Homes } from './homes.js';
 import { HANDLER } from './rules.js';
 import type { Store } from './store.js';

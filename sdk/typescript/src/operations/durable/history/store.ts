@@ -9,7 +9,7 @@
 import { deflateSync, inflateSync } from 'node:zlib';
 import { isTransient } from '../../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../../errors.js';
-import { parse, stringify } from '../../../json.js';
+import { parse, stringify, toJson } from '../../../json.js';
 import { now } from '../../../runtime/clock.js';
 import { detach } from '../../../runtime/detached.js';
 import { debug, REDACTED } from '../../../runtime/log.js';
@@ -22,7 +22,7 @@ import { hasStore, STORE_SETTING } from '../../payload-store.js';
 import { isReference, MARKER, PAYLOAD_BYTES, type Reference } from '../../payloads.js';
 import type { JobStream } from '../../streams/job-streams.js';
 import { failureText, shorten } from './content.js';
-import { type Description, toJson } from './exceptions.js';
+import type { Description } from './exceptions.js';
 import {
   type Body,
   FORMAT,

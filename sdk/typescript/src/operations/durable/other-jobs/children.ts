@@ -3,12 +3,12 @@
 import { NonRetryableError, NotFoundError } from '../../../errors.js';
 import type { Space } from '../../../session/space.js';
 import type { Task } from '../../tasks.js';
-import { toJson } from '../history/exceptions.js';
 import { regions } from '../state/regions.js';
 import type { JobWait, Routine } from '../state/routines.js';
 import type { Body, HistoryRecord } from '../history/rules.js';
 import type { Store } from '../history/store.js';
 import { load } from '../engine/stored-values.js';
+import { toJson } from '../../../json.js';
 
 const SMALL_RESULT_CHARACTERS = 1000; // which a half-full history still keeps by value
 const OF_REFERENCE = ['id', 'state'];

@@ -7,9 +7,8 @@
 
 import { types } from 'node:util';
 import { NonRetryableError } from '../../../errors.js';
-import { isPlainObject, parse } from '../../../json.js';
+import { isPlainObject, parse, tryJson } from '../../../json.js';
 import { isError } from '../../../runtime/log.js';
-import { tryJson } from '../history/exceptions.js';
 import type { Body } from '../history/rules.js';
 import { type RecordedValue, recordValue, restoreValue } from '../history/values.js';
 
