@@ -164,17 +164,17 @@ build-typescript: $(VENV)/.installed-dev
 	$(TYPESCRIPT) build
 
 simulate: $(VENV)/.installed-dev
-	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
+	@$(BIN)/python -m tests.cluster_simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 
 # A simulated run never waits, so more processes than cores only slow it down.
 fuzz: JOBS = 2
 fuzz: SEEDS = 2000
 fuzz: $(VENV)/.installed-dev
-	@$(BIN)/python -m tests.simulator random --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
-	@$(BIN)/python -m tests.simulator enumerate --jobs $(JOBS)
-	@$(BIN)/python -m tests.simulator booking --jobs $(JOBS)
-	@$(BIN)/python -m tests.simulator billing --seeds 200 --seed-from $(SEED_FROM) --jobs $(JOBS)
-	@$(BIN)/python -m tests.simulator customers --seeds 200 --seed-from $(SEED_FROM) --jobs $(JOBS)
+	@$(BIN)/python -m tests.sdk_simulation random --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
+	@$(BIN)/python -m tests.sdk_simulation enumerate --jobs $(JOBS)
+	@$(BIN)/python -m tests.sdk_simulation booking --jobs $(JOBS)
+	@$(BIN)/python -m tests.sdk_simulation billing --seeds 200 --seed-from $(SEED_FROM) --jobs $(JOBS)
+	@$(BIN)/python -m tests.sdk_simulation customers --seeds 200 --seed-from $(SEED_FROM) --jobs $(JOBS)
 	@$(BIN)/python -m tests.generator --seeds 2 --seed-from $(SEED_FROM) --jobs $(JOBS)
 
 # CHAOS comes last, so it overrides these defaults.

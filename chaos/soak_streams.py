@@ -18,8 +18,8 @@ import runstate
 import runstate.llm
 from chaos.soak_traffic import INPUT_BYTES, STALL_SECONDS
 from chaos.testbed.llm_provider import Provider
-from runstate._operations.streams.outbox import Outbox, _Sender
-from runstate._operations.streams.subscriptions import Subscription, _Poll
+from runstate.streams.outbox import Outbox, _Sender
+from runstate.streams.subscriptions import Subscription, _Poll
 
 ANSWER = "The café opens at nine and closes at five."
 LANES = 2  # of each queue

@@ -15,7 +15,7 @@ from itertools import count
 from typing import Any
 
 import runstate
-from runstate._runtime.loop import run_async
+from runstate._core.runtime.loop import run_async
 
 COST = Decimal("0.0004")
 INPUT_BYTES = (20, 500, 4_000, 60_000)

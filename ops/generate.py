@@ -20,7 +20,7 @@ from ops.grafana.dashboards import CLUSTER, WORK, written
 from ops.stamps import PLACES, stamped
 
 ROOT = Path(__file__).resolve().parent.parent
-WIRE_TYPES = "sdk/typescript/src/transport/schema.ts"
+WIRE_TYPES = "sdk/typescript/src/core/transport/schema.ts"
 
 
 def wire_types() -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Cluster
-from runstate import _env_file
+from runstate.config import env_file
 
 pytest_plugins = ["tests.costs", "tests.leaks", "tests.pauses", "tests.skips", "tests.tiers"]
 
@@ -34,7 +34,7 @@ if "PYTEST_XDIST_WORKER" in os.environ and sys.platform == "linux":
 
 # A client without settings must not find the cluster that `make up` runs in the clone. For the same reason, start a
 # program without settings in a temporary directory.
-_env_file.PATH = Path(os.devnull, "env")
+env_file.PATH = Path(os.devnull, "env")
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,8 @@ import pytest
 import runstate_cluster
 from runstate_cluster.replica.inbox import RECEIVED
 from runstate_cluster.runtime.failpoints import POINTS
-from tests.simulation.faults.schedule import FaultSchedule
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.faults.schedule import FaultSchedule
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
 from tests.source_files import parse
 
 TESTS = Path(__file__).resolve().parent

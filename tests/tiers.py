@@ -27,7 +27,7 @@ SLOW_FOLDERS = {
         "nginx",
         "ops",
         "sdk/mcp",
-        "simulator",
+        "sdk_simulation",
     )
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
@@ -42,7 +42,7 @@ COMMIT_TIER = [
     rf"tests/statemachine/test_released_logs.py::.*\[{LAST_LEVEL}-(gates|scripts|random)",
     r"tests/statemachine/test_two_builds.py::test_constants",
     r"tests/test_released_names.py",
-    r"tests/typescript/test_suite.py::test_slow_group\[(queues|verbs)\]",
+    r"tests/typescript/test_suite.py::test_slow_group\[(queues|limits)\]",
 ]
 # These files take much longer than the others. They run first, because a core would be idle if they ran last.
 LONG_FILES = {
@@ -51,8 +51,8 @@ LONG_FILES = {
         "incidents/test_incidents.py",
         "integration/storage/test_baseline_data.py",
         "integration/storage/test_busy_service.py",
-        "sdk/durable/test_waiting_parents.py",
-        "simulator/test_search.py",
+        "sdk/durable/other_jobs/test_waiting_parents.py",
+        "sdk_simulation/test_search.py",
         "statemachine/test_released_logs.py",
         "statemachine/test_scripts.py",
         "typescript/test_package.py",

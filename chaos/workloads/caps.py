@@ -13,7 +13,7 @@ from chaos.workloads import holds
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import CAPS_BUDGET_PREFIX, Worker
 from runstate import BudgetExceededError
-from runstate._runtime.loop import run_async
+from runstate._core.runtime.loop import run_async
 
 PER_RUN, PER_CUSTOMER = f"{CAPS_BUDGET_PREFIX}request", f"{CAPS_BUDGET_PREFIX}customer"
 BUDGETS = {PER_RUN: {"limit": "0.04", "per": "run"}, PER_CUSTOMER: {"limit": "0.05", "by": "customer"}}

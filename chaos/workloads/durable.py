@@ -18,9 +18,9 @@ from chaos.history import Observation
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.history.rules import FORMAT, HANDLER
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import run_async
+from runstate._core.runtime.loop import run_async
+from runstate.durable.history.rules import FORMAT, HANDLER
+from runstate.durable.state.routines import ROUTINE
 
 NAME = "conversations"
 TOPICS = PLAIN, KEYED = "plain", "keyed"  # the first keyed message is sent twice

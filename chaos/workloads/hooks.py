@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import runstate
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import RUN, Worker
-from runstate._runtime.loop import run_async
+from runstate._core.runtime.loop import run_async
 
 NAME = "bookings"
 POLL_SECONDS = 0.2

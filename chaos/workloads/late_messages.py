@@ -15,8 +15,8 @@ from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.wakes import steps_of
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import run_async
+from runstate._core.runtime.loop import run_async
+from runstate.durable.state.routines import ROUTINE
 
 NAME = "late-messages"
 TOPIC = "approval"

@@ -16,7 +16,7 @@ from typing import Any
 from chaos.history import Observation
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
-from runstate.verbs.once.decorator import OnceFunction
+from runstate.limits.once.decorator import OnceFunction
 
 NAME = "research"
 LEASE_SECONDS = 5

@@ -17,7 +17,7 @@ import runstate
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.state.routines import ROUTINE
+from runstate.durable.state.routines import ROUTINE
 
 NAME = "questions"
 RACES = EARLY, HASTY, LATE, CLOSE = "early", "hasty", "late", "close"

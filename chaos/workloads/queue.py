@@ -17,7 +17,7 @@ import runstate
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 from runstate import Backoff, ConflictError, Job, NonRetryableError, Queue, TaskFailedError
-from runstate._operations.job_context import JOB
+from runstate._core.work.job_context import JOB
 
 NAME, FLAKY_NAME = "jobs", "flaky-jobs"
 BACKOFF = Backoff(0.05, max=0.5)  # the default would soon exceed the time limit of a round

@@ -25,7 +25,7 @@ from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.wakes import steps_of
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.state.routines import ROUTINE
+from runstate.durable.state.routines import ROUTINE
 
 LEADS = "editors"
 HELPERS = "writers"

@@ -25,8 +25,8 @@ from runstate import (
     TimeoutError,
     UnavailableError,
 )
-from runstate._runtime.loop import run_async
-from runstate._session.session import Space
+from runstate._core.runtime.loop import run_async
+from runstate._core.session.session import Space
 from runstate.handles.budgets import BudgetSettings
 from runstate.handles.scopes import ScopeHandle
 

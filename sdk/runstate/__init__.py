@@ -24,12 +24,17 @@ import importlib as _importlib
 import logging as _logging
 import typing as _typing
 
-from runstate._operations.billing.charges import report_cost, report_units
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.streams.choices import StreamContent
+from runstate._core.runtime.signals import Signal
+from runstate._core.work.charges import report_cost, report_units
+from runstate._core.work.context import RunContext, RunInfo, context
+from runstate._core.work.delays import RetryLater
 from runstate.client import Runstate, use
 from runstate.codes import map_error
 from runstate.config import Config, resolve_config
+from runstate.config.units import Amount, Duration, Per
+from runstate.config.units import from_minor as minor_to_decimal
+from runstate.config.units import to_minor as decimal_to_minor
+from runstate.durable.through import acall_through, call_through
 from runstate.errors import (
     AuthenticationError,
     AuthError,
@@ -66,8 +71,6 @@ from runstate.handles.budgets import BlockingBudgetRef, BudgetRef, BudgetsAPI
 from runstate.handles.claims import BlockingClaimLease, BlockingClaimRef, ClaimLease, ClaimRef
 from runstate.handles.clients import AsyncRunstate
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
-from runstate.handles.diagnostics import DiagnosticsAPI
-from runstate.handles.events import EventsAPI
 from runstate.handles.groups import BlockingGroupHandle, GroupHandle, GroupsAPI
 from runstate.handles.mailboxes import BlockingMailboxRef, MailboxRef
 from runstate.handles.pools import BlockingPoolLease, BlockingPoolRef, PoolLease, PoolRef
@@ -77,30 +80,27 @@ from runstate.handles.reservations import BlockingBudgetReservation, BudgetReser
 from runstate.handles.scopes import BlockingScopeHandle, ScopeHandle
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 from runstate.handles.timers import BlockingTimerHandle, TimerHandle, TimersAPI
-from runstate.signals import Signal
-from runstate.units import Amount, Duration, Per
-from runstate.units import from_minor as minor_to_decimal
-from runstate.units import to_minor as decimal_to_minor
-from runstate.verbs.budget import BudgetContext
-from runstate.verbs.calls.through import acall_through, call_through
-from runstate.verbs.capacity.limit import LimitContext
-from runstate.verbs.context import RunContext, RunInfo, context
-from runstate.verbs.durable.asking import aask, ask
-from runstate.verbs.durable.steps import areceive, areceive_any, job_started_at, job_version, receive, receive_any, step
-from runstate.verbs.events import RunEvent
-from runstate.verbs.job_status import JobStatus, WaitsFor
-from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
-from runstate.verbs.jobs import Job, Question
-from runstate.verbs.once.decorator import OnceFunction
-from runstate.verbs.queues.failures import Failure
-from runstate.verbs.queues.queue import Queue
-from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
-from runstate.verbs.queues.retries import Backoff
-from runstate.verbs.queues.waiting_jobs import WaitingJob
-from runstate.verbs.streams.own_parts import part
-from runstate.verbs.streams.pieces import Piece
-from runstate.verbs.streams.sse import SSE_HEADERS, SseBody, sse
-from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
+from runstate.limits.billing.budget import BudgetContext
+from runstate.limits.capacity.limit import LimitContext
+from runstate.limits.once.decorator import OnceFunction
+from runstate.queues.failures import Failure
+from runstate.queues.jobs.job import Job, Question
+from runstate.queues.jobs.job_status import JobStatus, WaitsFor
+from runstate.queues.jobs.job_steps import JobStep, StepContent, ToolCall
+from runstate.queues.jobs.sse import SSE_HEADERS, SseBody, sse
+from runstate.queues.jobs.waiting_jobs import WaitingJob
+from runstate.queues.queue import Queue
+from runstate.queues.retries import Backoff
+from runstate.queues.worker.replay_check import ReplayProblem, ReplayReport
+from runstate.runs.observing.diagnostics import DiagnosticsAPI
+from runstate.runs.observing.event_log import EventsAPI
+from runstate.runs.observing.events import RunEvent
+from runstate.runs.observing.watching import RunState, RunStatus, Waiting, WorkerStatus
+from runstate.steps.asking import aask, ask
+from runstate.steps.own_parts import part
+from runstate.steps.steps import areceive, areceive_any, job_started_at, job_version, receive, receive_any, step
+from runstate.streams.choices import StreamContent
+from runstate.streams.pieces import Piece
 from runstate.version import __version__
 
 _default = Runstate()

@@ -13,28 +13,28 @@ from datetime import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
-from runstate._operations.lookup import Key
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.lookup import Key
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.work import context as contexts
+from runstate._core.work.context import RunContext
 from runstate.config import Options
+from runstate.config.units import Duration
 from runstate.errors import ConfigError
 from runstate.handles.clients import BlockingHandles
 from runstate.handles.scopes import key_and_tags
-from runstate.keys import check_name
-from runstate.units import Duration
-from runstate.verbs import context as contexts
-from runstate.verbs.budget import BudgetVerbs
-from runstate.verbs.capacity import CapacityVerbs
-from runstate.verbs.context import RunContext
-from runstate.verbs.durable.asking import QuestionVerbs
-from runstate.verbs.implicit_steps import current_facts
-from runstate.verbs.once.decorator import OnceFunction, once
-from runstate.verbs.owners import UseBlock
-from runstate.verbs.queues.decorators import QueueVerbs
-from runstate.verbs.runs import GENERATED_KEY, Run
-from runstate.verbs.setup import SetupVerbs
-from runstate.verbs.timing import TimingVerbs
-from runstate.verbs.watching import WatchVerbs
+from runstate.limits.billing.budget import BudgetVerbs
+from runstate.limits.capacity import CapacityVerbs
+from runstate.limits.once.decorator import OnceFunction, once
+from runstate.limits.setup import SetupVerbs
+from runstate.queues.decorators import QueueVerbs
+from runstate.runs.implicit_steps import current_facts
+from runstate.runs.observing.watching import WatchVerbs
+from runstate.runs.owners import UseBlock
+from runstate.runs.run import GENERATED_KEY, Run
+from runstate.runs.timing import TimingVerbs
+from runstate.steps.asking import QuestionVerbs
 
 if TYPE_CHECKING:
 

@@ -3,13 +3,15 @@ import { defineConfig } from 'eslint/config';
 import globals from 'globals';
 import typescript from 'typescript-eslint';
 
-// Each layer may import only the layers before it, and the files directly in src/ that are not entry points.
-const LAYERS = ['runtime', 'transport', 'leases', 'session', 'operations', 'handles', 'verbs'];
+// Each folder may import only those before it, and the files directly in src/ that are not entry points.
+const CORE = ['runtime', 'identity', 'transport', 'leases', 'session', 'values', 'work', 'waits', 'resources'];
+const FEATURES = ['streams', 'durable', 'runs', 'limits', 'queues', 'handles', 'steps', 'testing'];
+const LAYERS = ['config', ...CORE.map((name) => `core/${name}`), ...FEATURES];
 // The meter in llm/ builds on the client, so it is above them all.
 const ABOVE = ['**/client.js', '**/llm/*', '**/index.js'];
 
 export default defineConfig(
-  { ignores: ['dist', '**/.next', 'src/transport/schema.ts'] },
+  { ignores: ['dist', '**/.next', 'src/core/transport/schema.ts'] },
   js.configs.recommended,
   { languageOptions: { globals: globals.node } },
   { files: ['**/*.{ts,tsx}'], extends: [typescript.configs.recommended] },
@@ -29,7 +31,7 @@ export default defineConfig(
     rules: {
       'no-restricted-imports': [
         'error',
-        { patterns: [...LAYERS.slice(index + 1).map((later) => `**/${later}/*`), ...ABOVE] },
+        { patterns: [...LAYERS.slice(index + 1).map((later) => `**/${later.replace('core/', '')}/*`), ...ABOVE] },
       ],
     },
   })),

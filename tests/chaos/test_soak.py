@@ -8,7 +8,7 @@ import runstate.testing
 from chaos.soak import REQUIRED_OPERATIONS, check_operations
 from chaos.soak_streams import send_streams
 from chaos.soak_traffic import repeat_calls, send_traffic
-from runstate._operations.streams.subscriptions import Subscription
+from runstate.streams.subscriptions import Subscription
 
 pytestmark = pytest.mark.slow
 

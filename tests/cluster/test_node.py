@@ -7,8 +7,8 @@ import pytest
 from runstate_cluster.node import Replica, Unavailable
 from runstate_cluster.raft.state import Role
 from runstate_statemachine.machine import ApplyResult
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
 
 
 def test_status_reports_the_leader_and_member_progress() -> None:

@@ -19,7 +19,7 @@ from runstate_cluster.wal.archive import read_archive
 from runstate_cluster.wal.log import Wal
 from runstate_cluster.wal.syncer import FLUSH
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
-from tests.simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing import get_context
 
-from tests.simulation.seeds import Report, attempt
+from tests.cluster_simulation.seeds import Report, attempt
 
 SEEDS_A_PROCESS = 50
 

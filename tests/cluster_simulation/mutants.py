@@ -1,7 +1,7 @@
 """Mutants that each break one Raft rule, to show that the tests detect the violation.
 
-`test_mutants.py` names the test that must fail for each. `python -m tests.simulation.mutants NAME --seeds 200` reports
-how many random seeds the simulation needs to detect one. `--help` lists the names.
+`test_mutants.py` names the test that must fail for each. `python -m tests.cluster_simulation.mutants NAME --seeds 200`
+reports how many random seeds the simulation needs to detect one. `--help` lists the names.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.snapshotting import installer as snapshotting_installer
 from runstate_cluster.storage import crash_recovery
 from runstate_statemachine.machine import Machine
-from tests.simulation.harness.transport import SimulatedTransport
-from tests.simulation.seeds import attempt
+from tests.cluster_simulation.harness.transport import SimulatedTransport
+from tests.cluster_simulation.seeds import attempt
 
 Mutant = Callable[[pytest.MonkeyPatch], None]
 MUTANTS: dict[str, Mutant] = {}
@@ -379,7 +379,7 @@ def lease_time_runs_during_a_stall(patch: pytest.MonkeyPatch) -> None:
 
 def main() -> int:
     """Return exit status 0 if a seed detects the mutant."""
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation.mutants", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.cluster_simulation.mutants", description=__doc__)
     parser.add_argument("name", choices=MUTANTS)
     parser.add_argument("--seeds", type=int, default=200)
     parser.add_argument("--seed-from", type=int, default=1)

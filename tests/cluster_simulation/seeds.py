@@ -16,10 +16,10 @@ from types import FrameType
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
-from tests.simulation.faults.membership import NEW_IDS
-from tests.simulation.faults.schedule import FaultSchedule
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.workloads.work import Workers
+from tests.cluster_simulation.faults.membership import NEW_IDS
+from tests.cluster_simulation.faults.schedule import FaultSchedule
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.workloads.work import Workers
 
 TROUBLE_S = (5.0, 10.0, 10.0, 20.0, 60.0)
 ELASTIC_EVERY = 4  # one seed in this many adds and removes members

@@ -8,8 +8,8 @@ import pytest
 
 from runstate_cluster.node import OutcomeUnknown
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.harness.disk import Disk
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.cluster_simulation.harness.disk import Disk
 from tests.tiers import seeds
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from runstate_cluster.node import Unavailable
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, LOWEST_SERVED_LEVEL
-from tests.simulation.harness.cluster import simulate
-from tests.simulation.seeds import EARLY, storm
+from tests.cluster_simulation.harness.cluster import simulate
+from tests.cluster_simulation.seeds import EARLY, storm
 from tests.tiers import seeds
 
 

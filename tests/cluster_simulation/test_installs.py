@@ -8,9 +8,9 @@ import contextlib
 import pytest
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.harness.disk import Disk
-from tests.simulation.test_random import EARLY
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.cluster_simulation.harness.disk import Disk
+from tests.cluster_simulation.test_random import EARLY
 
 pytestmark = pytest.mark.slow
 

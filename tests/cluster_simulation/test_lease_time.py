@@ -10,10 +10,10 @@ import random
 import pytest
 
 from runstate_statemachine.primitives.claims.state import CLAIMS, HELD
-from tests.simulation.faults.basic import awake
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.harness.node import SimulatedNode
-from tests.simulation.harness.requester import Requester
+from tests.cluster_simulation.faults.basic import awake
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.node import SimulatedNode
+from tests.cluster_simulation.harness.requester import Requester
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
 
 
 def test_paused_process_finishes_stopping_after_it_resumes() -> None:

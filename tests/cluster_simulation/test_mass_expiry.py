@@ -17,7 +17,7 @@ from runstate_cluster.raft.proposal_queue import MAX_ENTRY_OPERATIONS, MAX_IN_FL
 from runstate_statemachine.machine import ApplyResult
 from runstate_statemachine.primitives.claims.state import CLAIMS, HELD_IN_RUN
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
 
 pytestmark = pytest.mark.slow
 

@@ -12,11 +12,11 @@ from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.replica.members.peer_set import REMOVED_AFTER_S
 from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
-from tests.simulation.harness.membership_history import Members
-from tests.simulation.harness.network import REQUEST_S
-from tests.simulation.seeds import EARLY, progress
-from tests.simulation.workloads.operator import Operator, assert_accepted
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
+from tests.cluster_simulation.harness.membership_history import Members
+from tests.cluster_simulation.harness.network import REQUEST_S
+from tests.cluster_simulation.seeds import EARLY, progress
+from tests.cluster_simulation.workloads.operator import Operator, assert_accepted
 
 pytestmark = pytest.mark.slow
 

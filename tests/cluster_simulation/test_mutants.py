@@ -18,9 +18,9 @@ from tests.cluster.raft import (
 )
 from tests.cluster.replica import test_keep_alive, test_leadership
 from tests.cluster.snapshotting import test_installer
-from tests.simulation import test_membership as test_changes
-from tests.simulation import test_one_way
-from tests.simulation.mutants import MUTANTS, UNGUARDED
+from tests.cluster_simulation import test_membership as test_changes
+from tests.cluster_simulation import test_one_way
+from tests.cluster_simulation.mutants import MUTANTS, UNGUARDED
 from tests.source_files import modules, read
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ import asyncio
 
 import pytest
 
-from tests.simulation.harness.cluster import SimulatedCluster, attempt, simulate
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, attempt, simulate
 
 CUT_S = 60.0
 # An isolated leader steps down after one election timeout, and its followers wait for another timeout.

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.seeds import EARLY, ELASTIC_EVERY, run, storm
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.seeds import EARLY, ELASTIC_EVERY, run, storm
 from tests.tiers import seeds
 
 __all__ = ["EARLY"]

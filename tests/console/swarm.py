@@ -9,7 +9,7 @@ from typing import Any
 
 from chaos.harness.http import call
 from chaos.harness.waiting import eventually
-from runstate.keys import work_key
+from runstate._core.identity.keys import work_key
 from runstate.testing import Server
 
 Do = Callable[..., dict[str, Any]]  # (method, path, body) → the body of a success

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 import runstate.testing
-from runstate.keys import work_key
+from runstate._core.identity.keys import work_key
 from runstate.testing import Server
 from tests.api.support.durable_job import DurableJob
 from tests.console.screen import PHONE, Screen, screen

@@ -8,7 +8,7 @@ from playwright.sync_api import Browser, expect
 
 import runstate.testing
 from chaos.harness.cluster import Cluster
-from runstate.keys import work_key
+from runstate._core.identity.keys import work_key
 from runstate.testing import Server
 from tests.console.screen import DESK, PHONE, Screen, screen
 from tests.console.swarm import Swarm, empty_swarm

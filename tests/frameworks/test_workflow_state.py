@@ -17,7 +17,7 @@ def test_a_step_that_writes_to_the_state_of_a_workflow_is_reported(caplog, monke
     from workflows import Context, Workflow, step
     from workflows.events import StartEvent, StopEvent
 
-    monkeypatch.setattr("runstate._runtime.reporting._reported", set())
+    monkeypatch.setattr("runstate._core.runtime.reporting._reported", set())
     annotation = Context[Order] if is_typed else Context
 
     @runstate.step(ignore=ignore)

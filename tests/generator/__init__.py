@@ -3,7 +3,7 @@
     pytest tests/generator                                the few seeds of each commit
     python -m tests.generator --seeds 50 --seed-from 100  a sweep on real processes
 
-`tests/simulator` runs the same programs, operators and checks on virtual time.
+`tests/sdk_simulation` runs the same programs, operators and checks on virtual time.
 
 A *program* is a tree of nodes such as steps, model calls, waits and parallel branches (`language.programs`). A *tree*
 also has sub-agents, with races, timeouts, gathers, consultations and outages (`language.trees`). A *composition* is a

@@ -22,8 +22,8 @@ import pytest
 from tests.generator.language.notation import defaults_of, write
 from tests.generator.language.programs import STYLES, walk
 from tests.generator.traces import draw_program
-from tests.simulator.runner import Runner
-from tests.simulator.scenarios import BOOKING, Scenario
+from tests.sdk_simulation.runner import Runner
+from tests.sdk_simulation.scenarios import BOOKING, Scenario
 
 pytestmark = pytest.mark.slow
 
@@ -33,30 +33,30 @@ CONSTRUCTED = ("Backoff", "Meter", "NonRetryableError", "RetryLater")  # the cla
 
 # Each reason, with the names to which it applies. `f|g(a,b)` is short for `f(a) f(b) g(a) g(b)`.
 MISSING = {
-    "A recorded offer: tests/sdk/durable/test_offers.py": "Job.offer",
-    "Results that a history only refers to: tests/sdk/durable/test_stored_values.py": "configure(payload_store)",
-    "A model call that waits for its meter's limits: tests/sdk/durable/test_model_calls.py": (
+    "A recorded offer: tests/sdk/durable/other_jobs/test_offers.py": "Job.offer",
+    "Results outside the history: tests/sdk/durable/history/test_stored_values.py": "configure(payload_store)",
+    "A model call that waits for its meter's limits: tests/sdk/durable/model_calls/test_model_calls.py": (
         "Meter(rpm,tpm,input_tpm,output_tpm,concurrency,timeout,models)"
     ),
     "An unrecorded wait for other callers: tests/sdk/durable/test_checks.py": "together",
-    "An attempt that times out. For plain jobs: tests/sdk/verbs/queues/test_ended_attempts.py": "agent|queue(timeout)",
-    "A step that keeps its fallback at a cap: tests/sdk/durable/test_caps.py": "agent(fail_at_cap)",
-    "Requirements that apply again when a job resumes: tests/sdk/durable/test_waiting_parents.py": (
+    "An attempt that times out. For plain jobs: tests/sdk/queues/worker/test_ended_attempts.py": "agent|queue(timeout)",
+    "A step that keeps its fallback at a cap: tests/sdk/durable/model_calls/test_caps.py": "agent(fail_at_cap)",
+    "Requirements that apply again when a job resumes: tests/sdk/durable/other_jobs/test_waiting_parents.py": (
         "agent|queue(limit,budget)"
     ),
     "Options of a recorded send. For a producer's: tests/sdk/durable/test_steps.py": "Queue.send(delay) Job.send(key)",
-    "A recorded result that must stay within a run: tests/sdk/durable/test_job_handles.py": "Queue.job(within)",
+    "A result that must stay within a run: tests/sdk/durable/other_jobs/test_job_handles.py": "Queue.job(within)",
     "The replay that checks a history: tests/sdk/durable/test_checks.py": "check_replay serve(check_replay)",
     "Each replay repeats these outside a step. Only an operator does them: tests/generator/operators.py": (
         "Job.retry(from_step) Job.wake Queue.retry_failed Question.answer WaitingJob.answer"
     ),
-    "A run that ends under its jobs. For plain jobs: tests/sdk/verbs/test_use.py": (
+    "A run that ends under its jobs. For plain jobs: tests/sdk/runs/test_use.py": (
         "stop finish child(deadline) RunContext.signal Signal"
     ),
-    "A result that a replay may not find again. For plain calls: tests/sdk/verbs/test_use.py": (
+    "A result that a replay may not find again. For plain calls: tests/sdk/runs/test_use.py": (
         "once(ttl) OnceFunction.forget"
     ),
-    "Model calls that are not recorded, or that the meter must recognize: tests/sdk/durable/test_unrecorded_calls.py": (
+    "Calls that the meter must recognize, or not record: tests/sdk/durable/model_calls/test_unrecorded_calls.py": (
         "Meter.call Meter.endpoint Meter.attach Meter.instrument Meter.uninstrument Meter(unmetered) MeteredCall"
     ),
 }
@@ -97,7 +97,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         queue(durable,fail_at_cap,keep_history,label,non_retryable,outage_grace,partition,pause_after,per_partition)
         queue(slots,stream,thread_pools,ttl,version)
     """,
-    "Only a written program has a queue without a grace period: tests/simulator/test_outages.py": (
+    "Only a written program has a queue without a grace period: tests/sdk_simulation/test_outages.py": (
         "agent|configure(outage_grace)"
     ),
     "These decide what a call is charged, and not how it is recorded or replayed.": """
@@ -212,7 +212,8 @@ class Surface:
                 self._add_class(kind)
 
     def _add_class(self, kind):
-        name = f"handles.{kind.__name__}" if ".handles." in kind.__module__ else kind.__name__
+        is_handle = ".handles." in kind.__module__ or kind.__name__.endswith("API")
+        name = f"handles.{kind.__name__}" if is_handle else kind.__name__
         if name in CONSTRUCTED:
             self._add(name, kind.__init__)
             kind.__init__ = self._recording(name, kind.__init__)

@@ -27,11 +27,11 @@ import runstate
 import runstate.llm
 from chaos.harness import http, node_sdk
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
-from runstate._operations.job_context import JOB
-from runstate._runtime.checking import is_checking
-from runstate._runtime.loop import run_sync
-from runstate.signals import Flag
-from runstate.verbs.queues.attempt import Attempt
+from runstate._core.runtime.checking import is_checking
+from runstate._core.runtime.loop import run_sync
+from runstate._core.runtime.signals import Flag
+from runstate._core.work.job_context import JOB
+from runstate.queues.worker.attempt import Attempt
 from tests.incidents import programs
 from tests.typescript.peers import NODE_PROGRAMS, Peer
 

@@ -6,9 +6,9 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import HANG_SECONDS
-from runstate._runtime import clock
-from runstate._runtime.loop import private_loop
-from runstate._transport import endpoints
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import private_loop
+from runstate._core.transport import endpoints
 from runstate.testing import Server, server
 from tests.integration.conftest import pytest_runtest_makereport as pytest_runtest_makereport
 from tests.sdk.support.settings import space_of
@@ -44,8 +44,8 @@ def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def long_close(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a closing client or consumer finish its clean-up. A test that closes one during an outage would be slow."""
-    monkeypatch.setattr("runstate._session.session.CLOSE_SECONDS", HANG_SECONDS)
-    monkeypatch.setattr("runstate._operations.consuming.consumer.CANCEL_GRACE_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr("runstate._core.session.session.CLOSE_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr("runstate.queues.worker.consumer.CANCEL_GRACE_SECONDS", HANG_SECONDS)
 
 
 @pytest.fixture

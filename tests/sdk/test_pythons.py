@@ -13,13 +13,13 @@ from tests.sdk.support.pythons import RELEASES, environment, found
 LIFE = Path(__file__).with_name("programs") / "life.py"
 # These cover code that reads bytecode, annotations or asyncio's internals, which a new Python can disable silently.
 VERSION_DEPENDENT = [
-    "runtime/test_awaiters.py",
-    "runtime/test_loop.py::test_host_names_resolve_after_the_main_thread_has_ended",
-    "values/test_lazy_annotations.py",
-    "values/test_signatures.py",
-    "verbs/test_async_methods.py",
-    "verbs/test_comprehensions.py",
-    "verbs/test_deadlocks.py",
+    "core/runtime/test_awaiters.py",
+    "core/runtime/test_loop.py::test_host_names_resolve_after_the_main_thread_has_ended",
+    "core/values/test_lazy_annotations.py",
+    "core/values/test_signatures.py",
+    "limits/test_async_methods.py",
+    "limits/test_comprehensions.py",
+    "limits/test_deadlocks.py",
 ]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -9,18 +9,24 @@ from chaos.harness import node_sdk
 from tests.generator.language.notation import read
 from tests.generator.language.source import source_of
 from tests.generator.traces import MODES
-from tests.simulator.mutants import MUTANTS, find_mutant, mutated_sdk
-from tests.simulator.pool import Simulator
-from tests.simulator.runner import SDK
-from tests.simulator.scenarios import BILLING, CUSTOMERS, WORKLOADS, add_scenario_arguments, scenario_from
-from tests.simulator.search import search_at_random, search_booking, search_enumerated, search_sample, search_workload
-from tests.simulator.shrinking import shrink, symptom_of
+from tests.sdk_simulation.mutants import MUTANTS, find_mutant, mutated_sdk
+from tests.sdk_simulation.pool import Simulator
+from tests.sdk_simulation.runner import SDK
+from tests.sdk_simulation.scenarios import BILLING, CUSTOMERS, WORKLOADS, add_scenario_arguments, scenario_from
+from tests.sdk_simulation.search import (
+    search_at_random,
+    search_booking,
+    search_enumerated,
+    search_sample,
+    search_workload,
+)
+from tests.sdk_simulation.shrinking import shrink, symptom_of
 
 SHRUNK_MAX = 5  # the symptoms for which a search finds the smallest program
 
 
 def parse_arguments():
-    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.sdk_simulation", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="run one scenario")
     add_scenario_arguments(run)

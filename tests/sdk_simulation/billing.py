@@ -13,9 +13,9 @@ from pathlib import Path
 
 import runstate
 from tests.generator.logs import UNHANDLED_ERRORS
-from tests.simulator.trial import Trial
-from tests.simulator.world.kernel import KERNEL
-from tests.simulator.world.provider import JSON, Provider
+from tests.sdk_simulation.trial import Trial
+from tests.sdk_simulation.world.kernel import KERNEL
+from tests.sdk_simulation.world.provider import JSON, Provider
 
 # The provider's own figures for gpt-4o, so that a wrong table in an SDK shows.
 INPUT_PRICE = Decimal("2.5") / 10**6

@@ -14,9 +14,9 @@ from pathlib import Path
 import runstate
 from runstate_api.cli.core.errors import CommandError
 from tests.generator.logs import UNHANDLED_ERRORS
-from tests.simulator.trial import Trial
-from tests.simulator.world.kernel import KERNEL
-from tests.simulator.world.moves import move_space
+from tests.sdk_simulation.trial import Trial
+from tests.sdk_simulation.world.kernel import KERNEL
+from tests.sdk_simulation.world.moves import move_space
 
 SETTLE_SECONDS = 150  # after which no step is still running
 UNFINISHED = ("PENDING", "RUNNING")

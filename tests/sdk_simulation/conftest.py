@@ -4,7 +4,7 @@ import pytest
 
 from chaos.harness import node_sdk
 from tests.generator.traces import MODES
-from tests.simulator.pool import Simulator
+from tests.sdk_simulation.pool import Simulator
 
 
 @pytest.fixture(scope="module")

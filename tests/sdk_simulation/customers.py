@@ -11,8 +11,8 @@ from pathlib import Path
 
 import runstate
 from tests.generator.logs import UNHANDLED_ERRORS
-from tests.simulator.trial import Trial
-from tests.simulator.world.kernel import KERNEL
+from tests.sdk_simulation.trial import Trial
+from tests.sdk_simulation.world.kernel import KERNEL
 
 CUSTOMERS = ("acme", "globex", "initech")
 INPUT = "May"

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.simulator.runner import SDK
+from tests.sdk_simulation.runner import SDK
 
 
 @dataclass(frozen=True)
@@ -29,21 +29,21 @@ class Mutant:
 MUTANTS = {
     # A step counted as running only once its start was written, so it ran unrecorded if a parallel branch raised.
     "starting-step": Mutant(
-        "_operations/durable/engine/gate.py",
+        "durable/engine/gate.py",
         "call.routine.track_task(task)",
         "pass",
         "agent(parallel(effect(), raise_()))",
     ),
     # A wait that a step had left open cancelled the step's task at a pause, even while that was writing the outcome.
     "pause-during-write": Mutant(
-        "_operations/durable/engine/calls.py",
+        "durable/engine/calls.py",
         "is_running = routine.ending is None and routine in self.execution.routines",
         "is_running = True",
         "agent(step(parallel(timer(), raise_()), attempts=8))",
     ),
     # A lead that was cancelled just as its first gather began left its sub-agents running.
     "cancelled-first-gather": Mutant(
-        "verbs/queues/gather_group.py",
+        "queues/gather/gather_group.py",
         "need)\n            await self._confirm_owner()",
         "need)",
         "agent(draft(), sub_agents(agent(ask()), seconds=0.3))",
@@ -51,42 +51,42 @@ MUTANTS = {
     ),
     # A branch that had outlived a failed try went on beside the next one, so both ran its steps.
     "ended-try": Mutant(
-        "_operations/durable/tries.py",
+        "durable/tries.py",
         'routine.ending = "raised"',
         "pass",
         "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
     ),
     # A replay returned the results of two jobs in one turn of the event loop, so a race had another winner.
     "results-in-one-turn": Mutant(
-        "_operations/durable/state/line.py",
+        "durable/state/line.py",
         "if is_returned and has_branches:",
         "if False:",
         "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",
     ),
     # A retry of an agent reopened a failure that it had handled.
     "handled-failure": Mutant(
-        "_operations/durable/other_jobs/recorded_call.py",
+        "durable/other_jobs/recorded_call.py",
         "if has_succeeded(ending) or self._results.is_handled(ending):",
         "if has_succeeded(ending):",
         "agent(send(agent(raise_(outage='fatal')), result(in_step=True), result()), raise_(outage='fatal'))",
     ),
     # A step starts before the stream that has asked for it is recorded.
     "step-before-reply": Mutant(
-        "_operations/durable/engine/gate.py",
+        "durable/engine/gate.py",
         "await _wait_for_responses(call)",
         "pass",
         "agent(tool_stream())",
     ),
     # A step whose error was withheld runs again, but keeps the failed calls inside it.
     "doubt-keeps-tails": Mutant(
-        "_operations/durable/engine/passing_errors.py",
+        "durable/engine/passing_errors.py",
         "if failure.ends:",
         "if False:",
         "agent(parallel(step(flaky_effect()), sequence(effect(takes=2), effect()), settles=True))",
     ),
     # An async step is cancelled with its job, although an undo hook should wait for it.
     "undo-cancels-step": Mutant(
-        "_operations/durable/state/routines.py",
+        "durable/state/routines.py",
         "may_be_undone = execution",
         "may_be_undone = False and execution",
         "booking",
@@ -94,89 +94,89 @@ MUTANTS = {
     ),
     # A cancelled question is not withdrawn at its routine's next call.
     "question-stays-open": Mutant(
-        "_operations/durable/engine/gate.py",
+        "durable/engine/gate.py",
         "routine.give_ups.withdraw_waits()",
         "pass",
         "agent(catch(parallel(ask(), flaky_effect(), is_group=True)))",
     ),
     # The second try of a step gets another idempotency key.
     "key-per-try": Mutant(
-        "_operations/durable/flows.py",
+        "durable/flows.py",
         "        await gate.admit_next_try(call)\n",
         "        await gate.admit_next_try(call)\n        key += 'x'\n",
         "agent(step(raise_(), attempts=8))",
     ),
     # A worker whose lease may have expired starts calls without asking the cluster.
     "unconfirmed-lease": Mutant(
-        "_operations/durable/engine/gate.py",
+        "durable/engine/gate.py",
         "if call.execution.job.delivery.lease.is_in_grace:",
         "if False:",
     ),
     # A routine succeeds although it has swallowed the error of its last model call.
     "hidden-model-error": Mutant(
-        "_operations/durable/tries.py",
+        "durable/tries.py",
         "            _raise_if_model_has_failed(routine)\n",
         "",
         "agent(flaky_model())",
     ),
     # A wait takes a message that was sent after its deadline. No operator sends one for a `timer`.
     "message-after-deadline": Mutant(
-        "_operations/durable/waits.py",
+        "durable/waits.py",
         "math.inf if closes else until + CLOCK_ERROR_SECONDS",
         "math.inf",
     ),
     # A failure discards responses and errors on which a step has acted.
     "tail-without-end": Mutant(
-        "_operations/durable/history/rules.py",
+        "durable/history/rules.py",
         "            if record.kind in STARTS:\n                tail = []\n",
         "            if record.kind in STARTS:\n                pass\n",
         "agent(model(), effect(), raise_())",
     ),
     # A failure discards a timeout of the program that a call has followed.
     "followed-give-up": Mutant(
-        "_operations/durable/history/rules.py",
+        "durable/history/rules.py",
         ' and later_keys <= {record.body["abandoned"]}:',
         ":",
         "agent(own_timeout(effect(takes=2)), raise_())",
     ),
     # The text of a guardrail's sub-agent reached the page.
     "hidden-sub-agent": Mutant(
-        "verbs/jobs.py",
+        "queues/jobs/job.py",
         "if UNSTREAMED.get():",
         "if False:",
         "agent(step(call(agent(model(), streams=True)), is_hidden=True), streams=True)",
     ),
     # A discarded call lost its text, but kept its reasoning and its tools.
     "partial-reset": Mutant(
-        "_operations/streams/call_parts.py",
+        "streams/call_parts.py",
         "reversed(list(self._parts.values())):",
         "list(self._parts.values())[:1]:",
         "agent(step(sequence(stream(), raise_()), attempts=8), streams=True)",
     ),
     # The work of a thread pool lost its customer's run, so `once` gave one customer's result to another.
     "pool-without-owner": Mutant(
-        "verbs/owners.py",
+        "runs/owners.py",
         "    POOL_USE.set(USE.get())\n",
         "    USE.set(None)\n",
         "customers",
     ),
     # A task that jobs share did the work of one customer in the run of another.
     "shared-task": Mutant(
-        "verbs/owners.py",
+        "runs/owners.py",
         "_TAKEN.set((*(each",
         "tuple((*(each",
         "customers",
     ),
     # Two visitors who sent one prompt shared a job.
     "input-as-key": Mutant(
-        "verbs/queues/job_keys.py",
+        "queues/job_keys.py",
         "(send_id or secrets.token_hex(16))[:SUFFIX_CHARACTERS]",
         "0",
         "customers",
     ),
     # The key of a `once` function omitted the customer that it had captured.
     "closure-outside-key": Mutant(
-        "verbs/once/call_keys.py",
+        "limits/once/call_keys.py",
         "is_old = _keeps_old_keys()",
         "is_old = True",
         "customers",
@@ -192,7 +192,9 @@ def mutated_sdk(name):
         package = Path(shutil.copytree(SDK / "runstate", Path(folder) / "runstate"))
         text = (package / mutant.file).read_text()
         if text.count(mutant.fixed) != 1:
-            raise ValueError(f"the mutant {name} no longer fits {mutant.file}; update it in tests/simulator/mutants.py")
+            raise ValueError(
+                f"the mutant {name} no longer fits {mutant.file}; update it in tests/sdk_simulation/mutants.py"
+            )
         (package / mutant.file).write_text(text.replace(mutant.fixed, mutant.broken))
         yield Path(folder)
 

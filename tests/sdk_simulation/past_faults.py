@@ -1,6 +1,6 @@
 """The faults that the simulator has found in the SDKs, each with the smallest program that showed it.
 
-The second item has the options of `python -m tests.simulator run`. When you have fixed a fault, add it here and
+The second item has the options of `python -m tests.sdk_simulation run`. When you have fixed a fault, add it here and
 to chaos/README.md.
 """
 

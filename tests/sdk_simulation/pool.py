@@ -6,7 +6,7 @@ from collections import deque
 from concurrent.futures import ProcessPoolExecutor
 from unittest.mock import patch
 
-from tests.simulator.runner import SDK, Runner
+from tests.sdk_simulation.runner import SDK, Runner
 
 AHEAD = 3  # the scenarios per process that are submitted before their turn. They are wasted if the caller stops.
 

@@ -20,9 +20,9 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 
-from tests.simulator.scenarios import BILLING, BOOKING, CUSTOMERS
-from tests.simulator.world import patches
-from tests.simulator.world.kernel import BEGIN, KERNEL
+from tests.sdk_simulation.scenarios import BILLING, BOOKING, CUSTOMERS
+from tests.sdk_simulation.world import patches
+from tests.sdk_simulation.world.kernel import BEGIN, KERNEL
 
 SDK = Path(__file__).parents[2] / "sdk"
 PRELOADED_WORKERS = 4  # one, and one more for each incident. Only those for leftovers are loaded during a run.
@@ -55,7 +55,7 @@ class Runner:
     def __init__(self, sdk=SDK):
         patches.install()
         # These import the SDK and the server, which bind what `install` has replaced.
-        from tests.simulator.world import node_worker, sdk_copies, server, workers
+        from tests.sdk_simulation.world import node_worker, sdk_copies, server, workers
 
         self._server = server.Server()
         self._import_copy = partial(sdk_copies.import_copy, sdk, self._server, *workers.INTERPRETERS.values())
@@ -64,11 +64,11 @@ class Runner:
         self._workers = workers
         self._node_worker = node_worker.NodeWorker
         self._node_host = node_worker.NodeHost()
-        self._trial = importlib.import_module("tests.simulator.trial").Trial
+        self._trial = importlib.import_module("tests.sdk_simulation.trial").Trial
         self._workload_trials = {
-            BOOKING: importlib.import_module("tests.simulator.booking").BookingTrial,
-            BILLING: importlib.import_module("tests.simulator.billing").BillingTrial,
-            CUSTOMERS: importlib.import_module("tests.simulator.customers").CustomersTrial,
+            BOOKING: importlib.import_module("tests.sdk_simulation.booking").BookingTrial,
+            BILLING: importlib.import_module("tests.sdk_simulation.billing").BillingTrial,
+            CUSTOMERS: importlib.import_module("tests.sdk_simulation.customers").CustomersTrial,
         }
         patches.seed_hashes(each for name, each in sys.modules.items() if name.startswith("runstate_api."))
         traceback.format_exception(Exception())  # which loads modules that each fork would otherwise load again

@@ -59,7 +59,7 @@ class Scenario:
     @property
     def command(self):
         """The command that repeats it."""
-        words = [".venv/bin/python", "-m", "tests.simulator", "run", "--mode", self.mode]
+        words = [".venv/bin/python", "-m", "tests.sdk_simulation", "run", "--mode", self.mode]
         words += ["--seed", str(self.seed)] if self.seed else []
         words += ["--style", self.style] if self.style != "compositions" else []
         words += [f"--incident={kind}@{number}" for number, kind in self.incidents]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from tests.generator.language.compositions import enumerate_failures_beside_waits, enumerate_programs
 from tests.generator.language.fan_outs import enumerate_failures_beside_work
-from tests.simulator.scenarios import BOOKING, INCIDENTS, Scenario, draw_scenario, draw_workload
+from tests.sdk_simulation.scenarios import BOOKING, INCIDENTS, Scenario, draw_scenario, draw_workload
 
 # With these bounds, the enumeration for all kinds of worker takes about an hour on two cores.
 SIZE_WITH_INCIDENTS = 2

@@ -4,9 +4,9 @@ from decimal import Decimal
 
 import pytest
 
-from tests.simulator.billing import BilledCall, check_cost
-from tests.simulator.scenarios import BILLING, Scenario
-from tests.simulator.search import search_workload
+from tests.sdk_simulation.billing import BilledCall, check_cost
+from tests.sdk_simulation.scenarios import BILLING, Scenario
+from tests.sdk_simulation.search import search_workload
 
 
 def test_the_bill_stays_within_each_cap_and_equals_the_costs_of_the_jobs(simulator, mode):

@@ -1,7 +1,7 @@
 """A sample of the runs in which customers share a thread pool, a task and their inputs."""
 
-from tests.simulator.scenarios import CUSTOMERS, Scenario
-from tests.simulator.search import search_workload
+from tests.sdk_simulation.scenarios import CUSTOMERS, Scenario
+from tests.sdk_simulation.search import search_workload
 
 
 def test_no_value_crosses_customers_when_a_worker_dies(simulator, mode):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulator.scenarios import Scenario
+from tests.sdk_simulation.scenarios import Scenario
 
 
 @pytest.mark.parametrize("number", [7, 8, 9])

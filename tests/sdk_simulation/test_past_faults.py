@@ -8,12 +8,12 @@ import pytest
 from tests.generator.language.notation import read
 from tests.generator.language.rules import broken_rules
 from tests.generator.traces import MODES
-from tests.simulator.conftest import require
-from tests.simulator.mutants import MUTANTS, mutated_sdk
-from tests.simulator.past_faults import PAST_FAULTS
-from tests.simulator.pool import Simulator
-from tests.simulator.runner import SDK
-from tests.simulator.scenarios import parse_scenario
+from tests.sdk_simulation.conftest import require
+from tests.sdk_simulation.mutants import MUTANTS, mutated_sdk
+from tests.sdk_simulation.past_faults import PAST_FAULTS
+from tests.sdk_simulation.pool import Simulator
+from tests.sdk_simulation.runner import SDK
+from tests.sdk_simulation.scenarios import parse_scenario
 from tests.source_files import ROOT
 
 

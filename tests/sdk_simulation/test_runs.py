@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from chaos.harness.builds import ROOT
-from tests.simulator.mutants import mutated_sdk
-from tests.simulator.pool import Simulator
-from tests.simulator.scenarios import INCIDENTS, Scenario, draw_scenario, parse_scenario
-from tests.simulator.shrinking import shrink
+from tests.sdk_simulation.mutants import mutated_sdk
+from tests.sdk_simulation.pool import Simulator
+from tests.sdk_simulation.scenarios import INCIDENTS, Scenario, draw_scenario, parse_scenario
+from tests.sdk_simulation.shrinking import shrink
 
 PROGRAM = "agent(draft(), paid(), ask(), approval())"
 # Text in the events of that program which shows that an incident has had its effect.
@@ -65,8 +65,8 @@ def test_a_failure_shrinks_to_the_nodes_that_cause_it():
 def test_the_command_prints_a_failure_with_its_source_and_exits_with_1():
     arguments = ["run", "--mutant", "starting-step", "agent(parallel(effect(), raise_()))"]
     done = subprocess.run(
-        [sys.executable, "-m", "tests.simulator", *arguments], capture_output=True, text=True, cwd=ROOT
+        [sys.executable, "-m", "tests.sdk_simulation", *arguments], capture_output=True, text=True, cwd=ROOT
     )
     assert done.returncode == 1
     assert "await asyncio.gather(" in done.stdout
-    assert "To repeat it: .venv/bin/python -m tests.simulator run --mode async" in done.stdout
+    assert "To repeat it: .venv/bin/python -m tests.sdk_simulation run --mode async" in done.stdout

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.simulator import search
-from tests.simulator.booking import check_reservations
-from tests.simulator.scenarios import BOOKING, Scenario
+from tests.sdk_simulation import search
+from tests.sdk_simulation.booking import check_reservations
+from tests.sdk_simulation.scenarios import BOOKING, Scenario
 
 
 def failures(runs):

@@ -12,10 +12,10 @@ from tests.generator.language.rules import CATCHING
 from tests.generator.logs import check_log
 from tests.generator.operators import Operator
 from tests.generator.traces import SETUP, NoteReader, Trace, worker_settings
-from tests.simulator.world.kernel import KERNEL, Pace
-from tests.simulator.world.moves import move_space
-from tests.simulator.world.network import Weather
-from tests.simulator.world.provider import Provider
+from tests.sdk_simulation.world.kernel import KERNEL, Pace
+from tests.sdk_simulation.world.moves import move_space
+from tests.sdk_simulation.world.network import Weather
+from tests.sdk_simulation.world.provider import Provider
 
 DELAY_SECONDS = 12
 OUTAGE_SECONDS = 45

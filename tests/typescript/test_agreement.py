@@ -15,21 +15,21 @@ import pytest
 
 import runstate
 from chaos.harness.node_sdk import PACKAGE
-from runstate._runtime import money
+from runstate._core.identity.keys import hash_args
+from runstate._core.values import money
 from runstate.config import Options
-from runstate.keys import hash_args
-from runstate.llm.prices import Prices
+from runstate.config.units import to_minor
+from runstate.llm.pricing.prices import Prices
 from runstate.llm.usage import Demand, Usage
-from runstate.units import to_minor
-from tests.sdk.values.test_keys import random_value
+from tests.sdk.core.values.test_keys import random_value
 
 pytestmark = pytest.mark.slow
 
 CALLS = """
 import { text } from 'node:stream/consumers';
-import { parse } from './dist/json.js';
-import { hashArguments } from './dist/keys.js';
-import { decimalToMinor, formatAmount, parseAmount } from './dist/money.js';
+import { parse } from './dist/core/runtime/json.js';
+import { hashArguments } from './dist/core/identity/keys.js';
+import { decimalToMinor, formatAmount, parseAmount } from './dist/core/runtime/money.js';
 
 const functions = {
   key: hashArguments,
@@ -47,8 +47,8 @@ console.log(JSON.stringify(outcomes));
 """
 COSTS = """
 import { json } from 'node:stream/consumers';
-import { Prices } from './dist/llm/prices.js';
-import { formatAmount } from './dist/money.js';
+import { Prices } from './dist/llm/pricing/prices.js';
+import { formatAmount } from './dist/core/runtime/money.js';
 
 const calls = await json(process.stdin);
 const cost = async ([model, counts]) => formatAmount((await new Prices().quote({ model })).priceOf({ counts }).amount);
@@ -191,7 +191,11 @@ def public(names: Iterable[str]) -> list[str]:
 
 def python_classes() -> dict[str, type]:
     """Return the classes of the verbs and handles, including those that are reachable only as attributes."""
-    modules = [module for name, module in sys.modules.items() if name.startswith("runstate.handles.")]
+    modules = [
+        module
+        for name, module in sys.modules.items()
+        if name.startswith(("runstate.handles.", "runstate.runs.observing."))
+    ]
     classes = {name: kind for module in modules for name, kind in vars(module).items() if name.endswith("API")}
     classes |= {name: getattr(runstate, name) for name in runstate.__all__}
     return {

@@ -1,6 +1,6 @@
 """Run the tests in `sdk/typescript/test`. Those in `test/slow` and `SLOW_GROUPS` are in the slow tier.
 
-To run one file: `node --test test/verbs/once.test.js`, in `sdk/typescript`.
+To run one file: `node --test test/limits/once.test.js`, in `sdk/typescript`.
 """
 
 import os
@@ -27,9 +27,15 @@ def find(*patterns: str) -> list[Path]:
 # The files of a group share processes, because starting Node and its Python server costs more than most files' tests.
 SLOW_GROUPS = {
     "queues": find("queues/*", "slow/queues*"),
-    "verbs": find("verbs/*", "llm/*", "slow/merging", "slow/overload", "slow/verbs"),
+    "limits": find("limits/*", "llm/*", "slow/merging", "slow/overload", "slow/verbs"),
     "client": find(
-        "runs/*", "transport/*", "leases/acquire", "slow/deadlocks", "slow/durable-*", "slow/leases", "slow/transport"
+        "runs/*",
+        "core/transport/*",
+        "core/leases/acquire",
+        "slow/deadlocks",
+        "slow/durable-*",
+        "slow/leases",
+        "slow/transport",
     ),
 }
 UNGROUPED = set(find("**/*")).difference(*SLOW_GROUPS.values())

@@ -15,11 +15,11 @@ from typing import Any
 
 from chaos.harness.http import call
 from ops.bench.agents.transport import RequestFailed, Tally, Transport
-from runstate._runtime import clock
-from runstate._session import cancellations
-from runstate._session.lease import Lease, Renewal
-from runstate._session.lease_renewer import BATCH_WINDOW_SHARE, RENEW_SHARE, SLOW_SECONDS, STRAINED_SECONDS
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime import clock
+from runstate._core.session import cancellations
+from runstate._core.session.lease import Lease, Renewal
+from runstate._core.session.lease_renewer import BATCH_WINDOW_SHARE, RENEW_SHARE, SLOW_SECONDS, STRAINED_SECONDS
+from runstate._core.transport.encoding import drop_none
 
 RESULT = "x" * 98  # 100 characters of JSON
 _FINGERPRINT = "py1:5f5b93223bdd3753:23f88f28f8179684:3bd03db7,c067772e,7572767d,8fc73514:ab8d1b05:5a65169d:bb66e8e2"

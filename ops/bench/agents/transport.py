@@ -13,12 +13,12 @@ from typing import Any
 import msgspec
 
 from ops.bench.http_client import HttpConnection
-from runstate._runtime import clock
-from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE, SILENCE_SECONDS, enable_keepalive
-from runstate._transport.idempotency import IdempotencyKeys
-from runstate._transport.retry_plan import FIRST_QUEUE_MS, LAST_ATTEMPT_SECONDS, RETRY_QUEUE_MS
-from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, RENEWAL_COPIES_MAX, Reply
+from runstate._core.runtime import clock
+from runstate._core.transport.endpoints import Endpoint, Endpoints
+from runstate._core.transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE, SILENCE_SECONDS, enable_keepalive
+from runstate._core.transport.idempotency import IdempotencyKeys
+from runstate._core.transport.retry_plan import FIRST_QUEUE_MS, LAST_ATTEMPT_SECONDS, RETRY_QUEUE_MS
+from runstate._core.transport.retrying import FIRST_ATTEMPT_SECONDS, RENEWAL_COPIES_MAX, Reply
 from runstate.config import DEFAULT_ATTEMPT_SECONDS, DEFAULT_TIMEOUT_SECONDS
 from runstate.version import __version__
 

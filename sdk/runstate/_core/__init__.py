@@ -1,1 +1,1 @@
-"""Internal: the operations shared by handles and decorators."""
+"""What every feature needs: the private loop, the transport, leases and the running work."""

@@ -30,9 +30,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from runstate import _env_file, _proxy
+from runstate.config import env_file, forward_proxy
+from runstate.config.units import Duration, check_count, parse_duration
 from runstate.errors import ConfigError
-from runstate.units import Duration, check_count, parse_duration
 
 DEFAULT_ENDPOINT = "http://127.0.0.1:7070"
 DEFAULT_RUN = "default"
@@ -157,8 +157,8 @@ class Config:
     retries: int | None
     ca_file: str | None = None
     payload_store: str | None = None
-    proxies: Mapping[str, _proxy.Proxy] = field(default_factory=dict, hash=False)
-    proxy: str = field(default=_proxy.DIRECT, repr=False)
+    proxies: Mapping[str, forward_proxy.Proxy] = field(default_factory=dict, hash=False)
+    proxy: str = field(default=forward_proxy.DIRECT, repr=False)
     discover_nodes: bool = False
     outage_grace: float | None = None
     build: str | None = None
@@ -231,8 +231,8 @@ def resolve(options: Options) -> Config:
         retries=None if options.retries is None else check_count(options.retries, "retries", 0),
         ca_file=_check_ca_file(ca_file),
         payload_store=resolve_payload_store(options.payload_store),
-        proxies=_proxy.choose(options.proxy, endpoints),
-        proxy=_proxy.find_setting(options.proxy)[1],
+        proxies=forward_proxy.choose(options.proxy, endpoints),
+        proxy=forward_proxy.find_setting(options.proxy)[1],
         discover_nodes=parse_discover_nodes(options.discover_nodes, discover),
         outage_grace=grace,
         build=None if build is None else _name(build, "RUNSTATE_BUILD" if options.build is None else "build"),
@@ -290,7 +290,7 @@ def _local_cluster(api_key: str | None, space_id: str | None, endpoints: tuple[s
         missing = "no space is configured: pass space_id= or set RUNSTATE_SPACE_ID"
     else:
         missing = "no API key is configured: pass api_key= or set RUNSTATE_API_KEY"
-    path, file = _env_file.PATH, _env_file.read()
+    path, file = env_file.PATH, env_file.read()
     if not file:
         raise ConfigError(
             f"{missing}. For a local cluster, run `runstate up` in this directory, which creates {path}. If it runs in "

@@ -12,21 +12,21 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.engine import stored_values
-from runstate._operations.durable.history.rules import HANDLER, Record, Replay
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.identity import choose_version, find_job_id
-from runstate._operations.durable.state.routines import ROUTINE, CheckMode, Execution, ExecutionSettings
-from runstate._operations.durable.warnings.divergence import describe
-from runstate._operations.job_context import JOB, JobContext, State
-from runstate._runtime import clock
-from runstate._runtime.checking import REFUSE
-from runstate._runtime.loop import run_async
-from runstate._session.lease import Lease
-from runstate._session.session import Space
+from runstate._core.runtime import clock
+from runstate._core.runtime.checking import REFUSE
+from runstate._core.runtime.loop import run_async
+from runstate._core.runtime.signals import Flag
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.job_context import JOB, JobContext, State
+from runstate.durable.engine import stored_values
+from runstate.durable.history.rules import HANDLER, Record, Replay
+from runstate.durable.history.store import Store
+from runstate.durable.state.identity import choose_version, find_job_id
+from runstate.durable.state.routines import ROUTINE, CheckMode, Execution, ExecutionSettings
+from runstate.durable.warnings.divergence import describe
 from runstate.errors import ConfigError, DivergedError, LeaseLostError, RunstateError
-from runstate.signals import Flag
 
 _FOREVER = 10**9  # seconds
 

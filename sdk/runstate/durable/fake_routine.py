@@ -10,16 +10,16 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from runstate._operations.call_tracking import call_variable, setting
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.flows import Step
-from runstate._operations.durable.tries import ends_attempt
-from runstate._values import tags
-from runstate._values.codec import MESSAGE_DATA
-from runstate._values.encoding import serialize
+from runstate._core.identity.keys import hash_args
+from runstate._core.values import tags
+from runstate._core.values.codec import MESSAGE_DATA
+from runstate._core.values.encoding import serialize
+from runstate._core.work.call_tracking import call_variable, setting
+from runstate._core.work.context import context
+from runstate._core.work.verdicts import classify
+from runstate.durable.flows import Step
+from runstate.durable.tries import ends_attempt
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
-from runstate.keys import hash_args
-from runstate.verbs.context import context
 
 EVENT_BYTES_MAX = 4_096  # the cluster's limit
 KEY_CHARACTERS = 32

@@ -11,24 +11,24 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.verdicts import mark_final
-from runstate._operations.durable.engine import early_errors, gate, stored_values, turns
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history import exceptions
-from runstate._operations.durable.history.content import shorten
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.history.ties import Traits
-from runstate._operations.durable.state import step_names
-from runstate._operations.durable.state.changed_arguments import ChangedArguments, refuse_change
-from runstate._operations.durable.state.routines import Routine
-from runstate._operations.durable.state.step_keys import key_fields, step_key
-from runstate._operations.durable.tries import after_error, ends_attempt, error_to_record, is_final, run_function
-from runstate._operations.durable.warnings.divergence import Made, describe
-from runstate._runtime.reporting import report
-from runstate._values import tags
+from runstate._core.identity.keys import canonical_json, hash_args
+from runstate._core.runtime.reporting import report
+from runstate._core.values import tags
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.verdicts import mark_final
+from runstate.durable.engine import early_errors, gate, stored_values, turns
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history import exceptions
+from runstate.durable.history.content import shorten
+from runstate.durable.history.rules import Record
+from runstate.durable.history.ties import Traits
+from runstate.durable.state import step_names
+from runstate.durable.state.changed_arguments import ChangedArguments, refuse_change
+from runstate.durable.state.routines import Routine
+from runstate.durable.state.step_keys import key_fields, step_key
+from runstate.durable.tries import after_error, ends_attempt, error_to_record, is_final, run_function
+from runstate.durable.warnings.divergence import Made, describe
 from runstate.errors import DivergedError, NonRetryableError, StoppedError
-from runstate.keys import canonical_json, hash_args
 
 ARGUMENT_CHARACTERS = 100  # of one argument in a preview
 PREVIEW_CHARACTERS = 500

@@ -7,20 +7,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.verdicts import follows_failed_job
-from runstate._operations.durable.engine import early_errors
-from runstate._operations.durable.engine.calls import DurableCall, Interrupted
-from runstate._operations.durable.history.rules import HANDLER, STARTS, Record
-from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.state import failed_steps, restarts, streaming
-from runstate._operations.durable.state.attempt_end import HandlerEnd, Phase
-from runstate._operations.durable.state.identity import next_try, report_try
-from runstate._operations.durable.state.restarts import Restart
-from runstate._operations.durable.state.routines import RUNNING, Execution, Routine
-from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
-from runstate._operations.durable.warnings.idle_meters import warn_of_idle_meters
-from runstate._runtime.reporting import report, report_once
+from runstate._core.runtime.reporting import report, report_once
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.verdicts import follows_failed_job
+from runstate.durable.engine import early_errors
+from runstate.durable.engine.calls import DurableCall, Interrupted
+from runstate.durable.history.rules import HANDLER, STARTS, Record
+from runstate.durable.other_jobs import job_waits
+from runstate.durable.state import failed_steps, restarts, streaming
+from runstate.durable.state.attempt_end import HandlerEnd, Phase
+from runstate.durable.state.identity import next_try, report_try
+from runstate.durable.state.restarts import Restart
+from runstate.durable.state.routines import RUNNING, Execution, Routine
+from runstate.durable.tries import after_error, ends_attempt, is_final, run_function
+from runstate.durable.warnings.idle_meters import warn_of_idle_meters
 from runstate.errors import DivergedError, RunstateError
 
 T = TypeVar("T")

@@ -10,14 +10,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable import flows, waits
-from runstate._operations.durable.engine import gate, turns
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.flows import Step
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.routines import Routine
-from runstate._operations.durable.warnings.divergence import Made
-from runstate._runtime import clock
+from runstate._core.runtime import clock
+from runstate.durable import flows, waits
+from runstate.durable.engine import gate, turns
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.flows import Step
+from runstate.durable.history.rules import Record
+from runstate.durable.state.routines import Routine
+from runstate.durable.warnings.divergence import Made
 
 Notify = Callable[[Record, str], Awaitable[None]]  # given the start of the wait and an idempotency key
 

@@ -14,11 +14,11 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any
 
-from runstate._operations.durable.engine.queue_slots import QueueSlot
-from runstate._operations.durable.state.routines import ROUTINE, keeping_busy
-from runstate._runtime.threads import is_async, wait_until_done
+from runstate._core.runtime.signals import call_in, wait_async, wait_blocking
+from runstate._core.runtime.threads import is_async, wait_until_done
+from runstate.durable.engine.queue_slots import QueueSlot
+from runstate.durable.state.routines import ROUTINE, keeping_busy
 from runstate.errors import ConfigError
-from runstate.signals import call_in, wait_async, wait_blocking
 
 _WAIT = "a wait in call_through"
 

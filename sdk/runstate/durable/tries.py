@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.engine import early_errors, gate, passing_errors, turns
-from runstate._operations.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
-from runstate._operations.durable.history.content import failure_text, shorten
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.state import polls
-from runstate._operations.durable.state.restarts import Restart
-from runstate._operations.durable.state.routines import OTHER_JOBS, Execution, Routine, current_runner
-from runstate._runtime.reporting import report
+from runstate._core.runtime.reporting import report
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.verdicts import classify
+from runstate.durable.engine import early_errors, gate, passing_errors, turns
+from runstate.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
+from runstate.durable.history.content import failure_text, shorten
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.state import polls
+from runstate.durable.state.restarts import Restart
+from runstate.durable.state.routines import OTHER_JOBS, Execution, Routine, current_runner
 from runstate.errors import RunstateError
 
 T = TypeVar("T")

@@ -12,14 +12,14 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from runstate._operations.consuming.delays import DELAY_SECONDS_MAX
-from runstate._operations.durable import flows
-from runstate._operations.durable.engine import gate, stored_values, turns
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.routines import Routine
-from runstate._operations.durable.warnings.divergence import Made
-from runstate._runtime.reporting import report_once
+from runstate._core.runtime.reporting import report_once
+from runstate._core.work.delays import DELAY_SECONDS_MAX
+from runstate.durable import flows
+from runstate.durable.engine import gate, stored_values, turns
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import Record
+from runstate.durable.state.routines import Routine
+from runstate.durable.warnings.divergence import Made
 
 CLOCK_ERROR_SECONDS = 1.0  # the estimate of the cluster's time can be this far ahead
 

@@ -13,10 +13,10 @@ from __future__ import annotations
 import asyncio
 from typing import TypedDict, cast
 
-from runstate._operations.barriers import Barrier, arrive, create_barrier, wait_released
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate.runs.barriers import Barrier, arrive, create_barrier, wait_released
 
 TIMEOUT_MS = 60_000
 

@@ -19,10 +19,8 @@ import math
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict, cast, overload
 
-from runstate._operations import resource_settings
-from runstate._operations.billing import budgets, spending
-from runstate._operations.billing.settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
-from runstate._operations.lookup import (
+from runstate._core.resources import resource_settings
+from runstate._core.resources.lookup import (
     OMITTED,
     Key,
     Resource,
@@ -32,14 +30,17 @@ from runstate._operations.lookup import (
     put_by_name,
     with_named,
 )
-from runstate._runtime import money, timestamps
-from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate._runtime.timestamps import Moment
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import money, timestamps
+from runstate._core.values.timestamps import Moment
+from runstate.config.units import Amount, check_count
 from runstate.errors import ConfigError, NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
-from runstate.units import Amount, check_count
+from runstate.limits.billing import budgets
+from runstate.limits.billing.settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
+from runstate.runs import spending
 
 KeyOrder = Literal["key", "spent"]
 ReportPeriod = Literal["current", "previous", "all"]

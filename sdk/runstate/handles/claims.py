@@ -15,7 +15,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
 from typing import Any, Literal, TypedDict, cast, overload
 
-from runstate._operations.acquire import (
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.sync_bridge import resolve_awaitable, run_coroutine
+from runstate._core.runtime.threads import invoke, is_async
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import quote_segment
+from runstate._core.work.lease_guard import ContextStack
+from runstate.errors import ConflictError
+from runstate.limits.acquire import (
     AcquireRequest,
     Acquisition,
     AsyncLease,
@@ -24,14 +31,7 @@ from runstate._operations.acquire import (
     acquire,
     release_in_background,
 )
-from runstate._operations.lease_guard import ContextStack
-from runstate._operations.overdue_leases import DefaultTimeout, is_overdue
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
-from runstate._runtime.threads import invoke, is_async
-from runstate._session.session import Space
-from runstate._transport.encoding import quote_segment
-from runstate.errors import ConflictError
+from runstate.limits.overdue_leases import DefaultTimeout, is_overdue
 
 TIMEOUT_MS = DefaultTimeout(30_000)
 

@@ -18,18 +18,18 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, Self
 
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Session, Space
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Session, Space
 from runstate.config import Options, random_holder
+from runstate.config.units import Duration
 from runstate.handles.budgets import BlockingBudgetsAPI, BudgetsAPI
-from runstate.handles.diagnostics import BlockingDiagnosticsAPI, DiagnosticsAPI
-from runstate.handles.events import EventsAPI
 from runstate.handles.mailbox_settings import BlockingMailboxesAPI, MailboxesAPI
 from runstate.handles.pools import BlockingPoolsAPI, PoolsAPI
 from runstate.handles.quotas import BlockingQuotasAPI, QuotasAPI
 from runstate.handles.scopes import BlockingScopeHandle, BlockingScopesAPI, ScopeHandle, ScopesAPI
 from runstate.handles.work_limits import BlockingWorkLimitsAPI, WorkLimitsAPI
-from runstate.units import Duration
+from runstate.runs.observing.diagnostics import BlockingDiagnosticsAPI, DiagnosticsAPI
+from runstate.runs.observing.event_log import EventsAPI
 
 
 class AsyncRunstate:

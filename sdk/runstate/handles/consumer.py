@@ -1,6 +1,6 @@
 """The consumers behind `MailboxRef.consume`, which hold each delivery in a `with` block around its handler.
 
-A "refusal" is an error that returns its delivery without using an attempt. See `_operations.consuming.verdicts`.
+A "refusal" is an error that returns its delivery without using an attempt. See `_core.work.verdicts`.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from runstate._operations import call_tracking
-from runstate._operations.consuming.consumer import Consumer
-from runstate._operations.consuming.deliveries import LeasedMessage, Source, format_error
-from runstate._operations.consuming.django import call_and_close
-from runstate._operations.consuming.handlers import await_handler, call_handler
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.job_context import JobContext
-from runstate._runtime.loop import run_async
-from runstate._runtime.reporting import report
-from runstate._runtime.sync_bridge import resolve_awaitable
-from runstate._runtime.threads import invoke, is_async, run_in_thread
+from runstate._core.runtime.loop import run_async
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.sync_bridge import resolve_awaitable
+from runstate._core.runtime.threads import invoke, is_async, run_in_thread
+from runstate._core.work import call_tracking
+from runstate._core.work.deliveries import LeasedMessage, Source, format_error
+from runstate._core.work.job_context import JobContext
+from runstate._core.work.verdicts import classify
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
+from runstate.queues.worker.consumer import Consumer
+from runstate.queues.worker.django import call_and_close
+from runstate.queues.worker.handlers import await_handler, call_handler
 
 OnError = Callable[[BaseException, Any], object]
 

@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self, TypedDict
 
-from runstate._operations import deadlocks
-from runstate._operations.consuming.deliveries import LeasedMessage, format_error
-from runstate._operations.lease_guard import LeaseGuard
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.lease import LeaseState
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.lease import LeaseState
+from runstate._core.waits import deadlocks
+from runstate._core.work.deliveries import LeasedMessage, format_error
+from runstate._core.work.lease_guard import LeaseGuard
 from runstate.errors import LeaseLostError
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 

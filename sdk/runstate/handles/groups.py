@@ -19,14 +19,14 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._operations import deadlocks
-from runstate._operations.consuming.deliveries import mailbox_id
-from runstate._operations.long_poll import poll_while
-from runstate._runtime import timestamps
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.timestamps import Moment
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.values import timestamps
+from runstate._core.values.timestamps import Moment
+from runstate._core.waits import deadlocks
+from runstate._core.waits.long_poll import poll_while
+from runstate._core.work.deliveries import mailbox_id
 from runstate.errors import TimeoutError
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import TIMEOUT_MS, BlockingTaskTicket, TaskTicket

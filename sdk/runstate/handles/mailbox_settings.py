@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._operations import resource_settings
-from runstate._operations.lookup import Resource, put_by_name
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.resources import resource_settings
+from runstate._core.resources.lookup import Resource, put_by_name
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
 from runstate.errors import ConflictError
 from runstate.handles.requirements import TaskRequirements
 

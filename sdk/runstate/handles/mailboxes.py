@@ -21,14 +21,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypedDict, cast
 
-from runstate._operations.consuming.deliveries import LeasedMessage, Source, mailbox_id, receive, return_abandoned
-from runstate._runtime import timestamps
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.shutdown import Event
-from runstate._runtime.sync_bridge import run_coroutine
-from runstate._runtime.timestamps import Moment
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.shutdown import Event
+from runstate._core.runtime.sync_bridge import run_coroutine
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.values import timestamps
+from runstate._core.values.timestamps import Moment
+from runstate._core.work.deliveries import LeasedMessage, Source, mailbox_id, receive, return_abandoned
 from runstate.handles.consumer import BlockingMailboxConsumer, MailboxConsumer, OnError
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
 from runstate.handles.mailbox_settings import MailboxStatus, queue_settings

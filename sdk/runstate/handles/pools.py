@@ -15,17 +15,17 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, cast, overload
 
-from runstate._operations import resource_settings
-from runstate._operations.acquire import Acquisition, AsyncLease, BlockingLease, release_in_background
-from runstate._operations.capacity.pools import PoolSettings, PoolStatus, acquire_slots, ensure_pool, pool_status
-from runstate._operations.lease_guard import ContextStack
-from runstate._operations.lookup import OMITTED, Key, ResourceRef
-from runstate._operations.overdue_leases import DefaultTimeout
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
-from runstate._runtime.threads import invoke, is_async
-from runstate._session.session import Space
+from runstate._core.resources import resource_settings
+from runstate._core.resources.lookup import OMITTED, Key, ResourceRef
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.sync_bridge import resolve_awaitable, run_coroutine
+from runstate._core.runtime.threads import invoke, is_async
+from runstate._core.session.session import Space
+from runstate._core.work.lease_guard import ContextStack
 from runstate.errors import ConflictError
+from runstate.limits.acquire import Acquisition, AsyncLease, BlockingLease, release_in_background
+from runstate.limits.capacity.pools import PoolSettings, PoolStatus, acquire_slots, ensure_pool, pool_status
+from runstate.limits.overdue_leases import DefaultTimeout
 
 TIMEOUT_MS = DefaultTimeout(60_000)
 

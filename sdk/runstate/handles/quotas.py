@@ -15,13 +15,13 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._operations import resource_settings
-from runstate._operations.capacity.quotas import Consumption, Mode, take_now, wait_and_take
-from runstate._operations.lookup import OMITTED, Key, KeyCount, ResourceRef, parse_key, put_by_name
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.resources import resource_settings
+from runstate._core.resources.lookup import OMITTED, Key, KeyCount, ResourceRef, parse_key, put_by_name
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
+from runstate.limits.capacity.quotas import Consumption, Mode, take_now, wait_and_take
 
 TIMEOUT_MS = 30_000
 

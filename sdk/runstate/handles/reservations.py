@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._runtime import money
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
-from runstate.units import Amount, from_minor
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.values import money
+from runstate.config.units import Amount, from_minor
 
 
 class Settled(TypedDict):

@@ -16,25 +16,25 @@ import re
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.lookup import Key, ResourceRef, parse_key
-from runstate._operations.named_runs import join_run
-from runstate._operations.purges import purge_ended, purge_run
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.timestamps import Moment, to_rfc3339
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.resources.lookup import Key, ResourceRef, parse_key
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.values.timestamps import Moment, to_rfc3339
+from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
 from runstate.handles.barriers import BarriersAPI, BlockingBarriersAPI
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef
 from runstate.handles.claims import BlockingClaimRef, ClaimRef
-from runstate.handles.diagnostics import ScopeStatus
 from runstate.handles.groups import BlockingGroupsAPI, GroupsAPI
 from runstate.handles.mailboxes import BlockingMailboxRef, MailboxRef
 from runstate.handles.pools import BlockingPoolRef, PoolRef
 from runstate.handles.quotas import AllowanceRef, BlockingAllowanceRef
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 from runstate.handles.timers import BlockingTimersAPI, TimersAPI
-from runstate.units import Duration, parse_duration
+from runstate.runs.named_runs import join_run
+from runstate.runs.observing.diagnostics import ScopeStatus
+from runstate.runs.purges import purge_ended, purge_run
 
 TAGS_MAX = 8
 TAG_CHARACTERS = 128

@@ -13,11 +13,11 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations import deadlocks
-from runstate._operations.long_poll import poll_while
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.waits import deadlocks
+from runstate._core.waits.long_poll import poll_while
 from runstate.errors import TimeoutError
 from runstate.handles.requirements import TaskRequirements
 

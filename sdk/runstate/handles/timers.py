@@ -15,13 +15,13 @@ import asyncio
 from datetime import datetime
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._operations.timers import Timer, arm, change, disarm, wait_fired
-from runstate._runtime import timestamps
-from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate._runtime.timestamps import Moment
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.values import timestamps
+from runstate._core.values.timestamps import Moment
 from runstate.errors import ConfigError
+from runstate.runs.timers import Timer, arm, change, disarm, wait_fired
 
 TIMEOUT_MS = 30_000
 

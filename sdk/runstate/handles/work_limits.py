@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TypedDict, cast
 
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
 from runstate.errors import AuthError, ConflictError
 
 

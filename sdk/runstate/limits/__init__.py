@@ -1,1 +1,1 @@
-"""Verbs: the high-level decorators and functions of `Runstate`, such as `once`, `limit` and `queue`."""
+"""Shared results and shared limits: `once`, `budget`, `limit` and `slots`. DESIGN.md follows a call."""

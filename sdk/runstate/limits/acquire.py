@@ -19,17 +19,16 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from runstate._operations import deadlocks
-from runstate._operations.background_retry import end_in_time, send_with_retries
-from runstate._operations.endings import send_end
-from runstate._operations.job_context import JOB, until_attempt_ends
-from runstate._operations.lease_guard import LeaseGuard
-from runstate._operations.overdue_leases import EXTENSION_MS, DefaultTimeout
-from runstate._runtime import clock
-from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate._session.lease import Lease, LeaseState
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate._core.session.background_retry import end_in_time, send_with_retries
+from runstate._core.session.lease import Lease, LeaseState
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.waits import deadlocks
+from runstate._core.work.endings import send_end
+from runstate._core.work.job_context import JOB, until_attempt_ends
+from runstate._core.work.lease_guard import LeaseGuard
 from runstate.errors import (
     AuthError,
     ConflictError,
@@ -40,6 +39,7 @@ from runstate.errors import (
     TimeoutError,
     UnavailableError,
 )
+from runstate.limits.overdue_leases import EXTENSION_MS, DefaultTimeout
 
 WAIT_SECONDS_MAX = 30.0  # the server's limit on a long poll
 WAITER_TTL_SECONDS_MAX = 86_400  # how long a waiter can keep its position across long polls

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.lease import STRETCHED_SECONDS
-from runstate._session.lease_renewer import RENEW_SHARE, SLOW_SECONDS
+from runstate._core.session.lease import STRETCHED_SECONDS
+from runstate._core.session.lease_renewer import RENEW_SHARE, SLOW_SECONDS
+from runstate._core.values.timestamps import from_rfc3339
 
 EXTENSION_MS = 10_000  # how long such a waiter waits before it looks at the holders again
 

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
-from runstate._operations.lookup import get_by_name
-from runstate._runtime import money
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.lookup import get_by_name
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import money
+from runstate.config.units import Amount, check_count, to_minor
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.units import Amount, check_count, to_minor
 
 Resource = str | Mapping[str, Any]
 

@@ -8,19 +8,19 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.capacity.quotas import Mode
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.declarations import check_attempts, declare_now, declare_or_update
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate.config.units import Amount, Per
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.units import Amount, Per
-from runstate.verbs.budget_settings import parse_budget
-from runstate.verbs.capacity.limit import quota_settings
-from runstate.verbs.capacity.slots import pool_settings
-from runstate.verbs.declarations import check_attempts, declare_now, declare_or_update
-from runstate.verbs.requirements import JobRequirements
-from runstate.verbs.runs import Verbs
+from runstate.limits.billing.budget_settings import parse_budget
+from runstate.limits.capacity.limit import quota_settings
+from runstate.limits.capacity.quotas import Mode
+from runstate.limits.capacity.slots import pool_settings
+from runstate.limits.requirements import JobRequirements
+from runstate.runs.run import Verbs
 
 REQUIREMENTS = ("slots", "limit", "budget")
 HOOK_KINDS = ("notify", "undo", "none")

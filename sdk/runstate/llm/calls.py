@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from runstate._runtime import money
+from runstate._core.values import money
+from runstate.config.units import Amount, Duration, check_count, parse_duration
 from runstate.errors import ConfigError
-from runstate.llm.accounting import Ticket
+from runstate.llm.accounts.accounting import Ticket
 from runstate.llm.nesting import sending_for
 from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.unrecorded import require_step
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Outcome, Usage
-from runstate.units import Amount, Duration, check_count, parse_duration
 
 
 class MeteredCall:

@@ -8,15 +8,15 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, cast
 
-from runstate._native import start_thread
-from runstate._operations.durable.state.routines import outside_history
-from runstate._runtime.threads import wait_until_done
+from runstate._core.runtime.native import start_thread
+from runstate._core.runtime.signals import Flag, call_in
+from runstate._core.runtime.threads import wait_until_done
+from runstate.durable.state.routines import outside_history
 from runstate.errors import ConfigError
 from runstate.llm.adapters.clients import library_of, make_transport
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.servers import check_url
 from runstate.llm.unrecorded import require_step
-from runstate.signals import Flag, call_in
 
 
 class Endpoint[T]:

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from runstate._operations.call_tracking import setting
+from runstate._core.work.call_tracking import setting
 from runstate.errors import ConfigError
-from runstate.llm.accounting import Account
+from runstate.llm.accounts.accounting import Account
 from runstate.llm.refusals import before_sending
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.state.refusing import failing_job
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.checking import refuse_in_check
-from runstate.llm.accounting import Account
+from runstate._core.runtime.checking import refuse_in_check
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.state.refusing import failing_job
+from runstate.durable.state.routines import ROUTINE
+from runstate.llm.accounts.accounting import Account
 from runstate.llm.refusals import before_sending
 
 

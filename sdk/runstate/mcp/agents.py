@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakValueDictionary
 
-from runstate._operations.consuming import deliveries
-from runstate._runtime.loop import run_async
-from runstate._session.lease import Lease
-from runstate._session.session import Session, Space
+from runstate._core.runtime.loop import run_async
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Session, Space
+from runstate._core.work import deliveries
 from runstate.config import Options, process_holder
 from runstate.errors import (
     AuthError,

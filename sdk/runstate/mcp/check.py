@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from runstate._runtime.loop import run_async
-from runstate._session.session import Session, Space
+from runstate._core.runtime.loop import run_async
+from runstate._core.session.session import Session, Space
 from runstate.config import process_holder
 from runstate.handles.scopes import ScopesAPI
 from runstate.mcp import hooks

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from runstate.config.units import parse_duration
 from runstate.errors import ConfigError, RunstateError
 from runstate.mcp.check import find_conflicts
 from runstate.mcp.paths import repository_name
 from runstate.mcp.settings import Settings, check_name
-from runstate.units import parse_duration
 
 EXIT_LOCKED = 1
 EXIT_USAGE = 64  # the statuses of the `runstate` command

@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from runstate._operations.acquire import acquire, release
-from runstate._runtime.loop import run_async
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.loop import run_async
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
 from runstate.errors import ConflictError, TimeoutError, ValidationError
 from runstate.handles.claims import claim_target
 from runstate.handles.scopes import ScopeHandle
+from runstate.limits.acquire import acquire, release
 from runstate.mcp import pages
 from runstate.mcp.agents import Agent, Held, Result, Runs
 from runstate.mcp.paths import FILE, KeyIndex, Resolver, split_key

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from runstate._operations.consuming.deliveries import LeasedMessage, mailbox_id
-from runstate._runtime.loop import run_async
+from runstate._core.runtime.loop import run_async
+from runstate._core.work.deliveries import LeasedMessage, mailbox_id
 from runstate.errors import LeaseLostError, NotFoundError
 from runstate.mcp import pages
 from runstate.mcp.agents import Agent, HeldDelivery, Result, Runs, check_text

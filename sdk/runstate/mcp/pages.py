@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
-from runstate._runtime.loop import run_async
-from runstate._session.session import Space
+from runstate._core.runtime.loop import run_async
+from runstate._core.session.session import Space
 
 PAGE_BYTES = 30_000
 SIDE_LIST_BYTES = 9_000  # for a list that comes in addition to a page

@@ -9,25 +9,25 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from runstate._operations import once
-from runstate._operations.consuming.deliveries import format_error
-from runstate._runtime.loop import private_loop, run_async
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.loop import private_loop, run_async
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.work.deliveries import format_error
 from runstate.errors import AuthError, ValidationError
-from runstate.handles.diagnostics import DiagnosticsAPI
 from runstate.handles.scopes import ScopeHandle
+from runstate.limits.once import held_keys
 from runstate.mcp.agents import Agent, Held, Result, Runs, check_text
 from runstate.mcp.settings import check_name
+from runstate.runs.observing.diagnostics import DiagnosticsAPI
 
 PREFIX = "mcp:"
 # Agents decide for themselves when to give up. A release is recorded as a failure, so that the next agent sees it.
-_RELEASE = {"error": "the previous agent stopped before it finished", "maxAttempts": once.ATTEMPTS_MAX}
+_RELEASE = {"error": "the previous agent stopped before it finished", "maxAttempts": held_keys.ATTEMPTS_MAX}
 
 
 @dataclass(frozen=True)
 class _HeldKey(Held):
-    once_key: once.HeldKey
+    once_key: held_keys.HeldKey
 
 
 async def begin(agent: Agent, runs: Runs, key: str, wait_seconds: float) -> Result:
@@ -41,13 +41,15 @@ async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> R
     target = {"scopeId": run.id, "key": PREFIX + key}
     yours = {"state": "yours", "hint": "Do the work, then call once_finish with this key."}
 
-    def abandon(found: once.HeldKey | once.Body) -> None:
-        if isinstance(found, once.HeldKey):
+    def abandon(found: held_keys.HeldKey | held_keys.Body) -> None:
+        if isinstance(found, held_keys.HeldKey):
             private_loop().spawn(found.finish("fail", **_RELEASE))
 
     while key not in agent.holding("once"):
-        found = await run_async(once.acquire(space, target, f"the key {key!r}", agent.settings.lease_seconds), abandon)
-        if isinstance(found, once.HeldKey):
+        found = await run_async(
+            held_keys.acquire(space, target, f"the key {key!r}", agent.settings.lease_seconds), abandon
+        )
+        if isinstance(found, held_keys.HeldKey):
             agent.hold(_hold(key, found))
             return {**yours, **drop_none(previous_error=found.last_error or None)}
         if found["state"] == "DONE":
@@ -60,7 +62,7 @@ async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> R
                 "holder": await _find_holder(space, run, target["key"]),
                 "hint": "Another agent is doing this work. Call once_begin again, with wait_seconds, for its result.",
             }
-        await run_async(once.wait_while_held(space, target, deadline))
+        await run_async(held_keys.wait_while_held(space, target, deadline))
     return yours
 
 
@@ -74,13 +76,13 @@ async def finish(agent: Agent, runs: Runs, key: str, result: str, error: str) ->
             f"Nothing was recorded: agent {agent.name!r} does not hold the key {key!r}. Call once_begin with this key "
             "first, and pass the same `agent` to both calls."
         )
-    failure = {"error": format_error(error), "maxAttempts": once.ATTEMPTS_MAX}
+    failure = {"error": format_error(error), "maxAttempts": held_keys.ATTEMPTS_MAX}
     how, fields = ("fail", failure) if error else ("complete", {"result": check_text(result, "result")})
     await agent.finish(held, lambda: run_async(held.once_key.report(how, **fields)))
     return {"state": "open" if error else "done"}
 
 
-def _hold(key: str, found: once.HeldKey) -> _HeldKey:
+def _hold(key: str, found: held_keys.HeldKey) -> _HeldKey:
     return _HeldKey("once", key, {"key": key}, found.lease, lambda: found.finish("fail", **_RELEASE), found)
 
 

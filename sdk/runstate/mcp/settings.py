@@ -7,8 +7,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from runstate import _env_file
 from runstate.config import DEFAULT_ENDPOINT, DISCOVER_VARIABLE, Options, parse_discover_nodes, resolve
+from runstate.config import env_file as _env_file
 from runstate.errors import ConfigError, ValidationError
 
 DEFAULT_RUN = "mcp"  # not the SDK's `default`, which any script that calls `runstate.finish()` would end

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from runstate.errors import NotFoundError, TimeoutError
-from runstate.handles.diagnostics import DiagnosticsAPI
 from runstate.mcp import pages
 from runstate.mcp.agents import Agent, Result, Runs
 from runstate.mcp.locks import describe_key
 from runstate.mcp.results import PREFIX
 from runstate.mcp.settings import check_name
+from runstate.runs.observing.diagnostics import DiagnosticsAPI
 
 
 async def take(agent: Agent, runs: Runs, name: str, units: int, wait_seconds: float) -> Result:

@@ -8,10 +8,10 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
-from runstate._operations.consuming.deliveries import LeasedMessage, format_error
-from runstate._runtime.loop import run_async
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.loop import run_async
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values.timestamps import from_rfc3339
+from runstate._core.work.deliveries import LeasedMessage, format_error
 from runstate.errors import NotFoundError, ValidationError
 from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages

@@ -9,31 +9,31 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, Unpack, overload
 
-from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.state.routines import ExecutionSettings
-from runstate._operations.lookup import Key
-from runstate._operations.streams.choices import StreamContent, parse_choice
-from runstate._runtime.reporting import report_once
-from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
-from runstate._runtime.sync_bridge import run_coroutine
-from runstate._runtime.worker_loop import share_loop
-from runstate._values import payloads
+from runstate._core.resources.declarations import check_attempts, lease_seconds, parse_ttl_ms
+from runstate._core.resources.lookup import Key
+from runstate._core.runtime.reporting import report_once
+from runstate._core.runtime.shutdown import Event, forward_event, handle_shutdown_signals
+from runstate._core.runtime.signals import Flag
+from runstate._core.runtime.sync_bridge import run_coroutine
+from runstate._core.runtime.worker_loop import share_loop
+from runstate._core.values import payloads
+from runstate._core.work.delays import parse_delay
 from runstate.config import parse_outage_grace
+from runstate.config.units import Duration, check_count, parse_duration
+from runstate.durable.state.routines import ExecutionSettings
 from runstate.errors import ConfigError
-from runstate.signals import Flag
-from runstate.units import Duration, check_count, parse_duration
-from runstate.verbs import owners
-from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
-from runstate.verbs.queues.executor import install_executor
-from runstate.verbs.queues.hook_queues import define_hook
-from runstate.verbs.queues.options import JobOptions
-from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
-from runstate.verbs.queues.redefinitions import ServedQueue
-from runstate.verbs.queues.replay_check import DeployCheck, ReplayReport
-from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
-from runstate.verbs.queues.worker import serve
-from runstate.verbs.requirements import JobRequirements, Resource
-from runstate.verbs.runs import Verbs
+from runstate.limits.requirements import JobRequirements, Resource
+from runstate.queues.hook_queues import define_hook
+from runstate.queues.options import JobOptions
+from runstate.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
+from runstate.queues.redefinitions import ServedQueue
+from runstate.queues.retries import Backoff, ErrorTypes, RetryPolicy
+from runstate.queues.worker.executor import install_executor
+from runstate.queues.worker.replay_check import DeployCheck, ReplayReport
+from runstate.queues.worker.worker import serve
+from runstate.runs import owners
+from runstate.runs.run import Verbs
+from runstate.streams.choices import StreamContent, parse_choice
 
 I = TypeVar("I")  # noqa: E741
 R = TypeVar("R")

@@ -7,15 +7,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar
 
-from runstate._operations.durable.state.routines import ROUTINE, Execution
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.threads import is_async
-from runstate._transport.encoding import quote_segment
-from runstate._values import payloads
-from runstate._values.codec import Codec
+from runstate._core.identity.keys import OMIT_NONE
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.threads import is_async
+from runstate._core.transport.encoding import quote_segment
+from runstate._core.values import payloads
+from runstate._core.values.codec import Codec
+from runstate.durable.state.routines import ROUTINE, Execution
 from runstate.errors import ConfigError, NonRetryableError, NotFoundError, ValidationError
-from runstate.keys import OMIT_NONE
-from runstate.verbs.job_steps import JobStep, read_steps_to_undo
+from runstate.queues.jobs.job_steps import JobStep, read_steps_to_undo
 
 I = TypeVar("I")  # noqa: E741
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.durable.state.refusing import failing_job
-from runstate._runtime.definitions import define
+from runstate._core.identity.definitions import define
+from runstate.durable.state.refusing import failing_job
 
 
 @dataclass(frozen=True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate._runtime.definitions import define
+from runstate._core.identity.definitions import define
 from runstate.errors import ConfigError
-from runstate.verbs.queues.failures import hook_handler
-from runstate.verbs.queues.queue import HookOf, Queue, with_handler
-from runstate.verbs.wrapper import check_function
+from runstate.limits.calls.wrapper import check_function
+from runstate.queues.failures import hook_handler
+from runstate.queues.queue import HookOf, Queue, with_handler
 
 SUFFIX = ".on_failure"  # the cluster derives the same name
 # The cluster sends a hook's jobs, deletes them soon after their success, and no caller has their IDs.

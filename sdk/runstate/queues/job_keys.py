@@ -17,13 +17,13 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from runstate import _native
-from runstate._operations.lookup import Key, parse_key
+from runstate._core.identity.keys import KEY_CHARACTERS
+from runstate._core.resources.lookup import Key, parse_key
+from runstate._core.runtime import native
+from runstate._core.work.context import RunInfo
 from runstate.errors import ConfigError, ConflictError, StoppedError
-from runstate.keys import KEY_CHARACTERS
-from runstate.verbs.context import RunInfo
-from runstate.verbs.runs import USE, Run
-from runstate.verbs.senders import count_call
+from runstate.runs.run import USE, Run
+from runstate.runs.senders import count_call
 
 SUFFIX_CHARACTERS = 16
 SHARED_STATES = ("PENDING", "RUNNING", "FAILED")  # in which an equal input gets a job in a run with a key
@@ -33,7 +33,7 @@ Submit = Callable[[str], Awaitable[Submitted]]  # takes the job's key
 
 # By the key of an input: the jobs of one `use` block.
 _counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
-_lock = _native.Lock()
+_lock = native.Lock()
 
 
 class KeyChoice:

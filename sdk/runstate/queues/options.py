@@ -13,12 +13,12 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-from runstate._operations.lookup import Key
-from runstate._transport.encoding import drop_none
-from runstate._values import payloads
+from runstate._core.identity.keys import NAME_CHARACTERS, work_key
+from runstate._core.resources.lookup import Key
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import payloads
+from runstate.config.units import check_count
 from runstate.errors import ConfigError
-from runstate.keys import NAME_CHARACTERS, work_key
-from runstate.units import check_count
 
 LABEL_CHARACTERS = 120
 PER_PARTITION_MAX = 1_000_000

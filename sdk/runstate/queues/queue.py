@@ -22,26 +22,35 @@ from dataclasses import dataclass
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
-from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.engine import stored_values
-from runstate._operations.durable.state.refusing import failing_job
-from runstate._operations.durable.state.routines import ROUTINE, ExecutionSettings, JobWait
-from runstate._operations.job_context import JOB, job_in, raise_if_attempt_ended
-from runstate._operations.lookup import OMITTED, Key, Omitted
-from runstate._runtime import tracing, worker_loop
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.reporting import report_once
-from runstate._runtime.sync_bridge import in_a_loop, run_coroutine
-from runstate._runtime.threads import bind_to_caller, is_async
-from runstate._transport.encoding import drop_none
-from runstate._values import payloads
-from runstate._values.codec import input_codec, result_codec
+from runstate._core.identity.keys import check_name, hash_args
+from runstate._core.resources.declarations import declare
+from runstate._core.resources.lookup import OMITTED, Key, Omitted
+from runstate._core.runtime import tracing, worker_loop
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.reporting import report_once
+from runstate._core.runtime.sync_bridge import in_a_loop, run_coroutine
+from runstate._core.runtime.threads import bind_to_caller, is_async
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import payloads
+from runstate._core.values.codec import input_codec, result_codec
+from runstate._core.work.delays import parse_delay
+from runstate._core.work.job_context import JOB, job_in, raise_if_attempt_ended
+from runstate.config.units import Duration, check_count
+from runstate.durable.engine import stored_values
+from runstate.durable.state.refusing import failing_job
+from runstate.durable.state.routines import ROUTINE, ExecutionSettings, JobWait
 from runstate.errors import ConfigError, RunstateError, StoppedError, TaskFailedError
-from runstate.keys import check_name, hash_args
-from runstate.units import Duration, check_count
-from runstate.verbs.declarations import declare
-from runstate.verbs.implicit_steps import JobSending
-from runstate.verbs.jobs import (
+from runstate.limits.calls.wrapper import check_function
+from runstate.limits.requirements import JobRequirements
+from runstate.queues import job_keys, schedules
+from runstate.queues.failures import HOOKS_RUN
+from runstate.queues.gather.gather import GatherCall
+from runstate.queues.gather.gather_group import Group
+from runstate.queues.gather.gather_step import GatherStep
+from runstate.queues.gather.tally import Need, Progress, Tally
+from runstate.queues.handler_origins import HandlerOrigin
+from runstate.queues.jobs import failed_jobs
+from runstate.queues.jobs.job import (
     Address,
     Job,
     JobCodecs,
@@ -53,22 +62,14 @@ from runstate.verbs.jobs import (
     question_of,
     sender_fields,
 )
-from runstate.verbs.owners import check_run
-from runstate.verbs.question_rows import list_questions
-from runstate.verbs.queues import failed_jobs, job_keys, schedules
-from runstate.verbs.queues.failures import HOOKS_RUN
-from runstate.verbs.queues.gather import GatherCall
-from runstate.verbs.queues.gather_group import Group
-from runstate.verbs.queues.gather_step import GatherStep
-from runstate.verbs.queues.handler_origins import HandlerOrigin
-from runstate.verbs.queues.options import JobOptions
-from runstate.verbs.queues.retries import RetryPolicy, delay_fields
-from runstate.verbs.queues.tally import Need, Progress, Tally
-from runstate.verbs.queues.waiting_jobs import WaitingJob, list_waiting
-from runstate.verbs.requirements import JobRequirements
-from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.within import Within
-from runstate.verbs.wrapper import check_function
+from runstate.queues.jobs.question_rows import list_questions
+from runstate.queues.jobs.waiting_jobs import WaitingJob, list_waiting
+from runstate.queues.jobs.within import Within
+from runstate.queues.options import JobOptions
+from runstate.queues.retries import RetryPolicy, delay_fields
+from runstate.runs.implicit_steps import JobSending
+from runstate.runs.owners import check_run
+from runstate.runs.run import Run, Verbs
 
 I = TypeVar("I")  # noqa: E741  the input of a job
 R = TypeVar("R")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from runstate._runtime.definitions import define
-from runstate._runtime.reporting import report
-from runstate.verbs.queues.queue import ON_DEFINITION, Queue
+from runstate._core.identity.definitions import define
+from runstate._core.runtime.reporting import report
+from runstate.queues.queue import ON_DEFINITION, Queue
 
 
 class ServedQueue:

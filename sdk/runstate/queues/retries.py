@@ -8,9 +8,9 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.consuming.delays import parse_delay
+from runstate._core.work.delays import parse_delay
+from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
-from runstate.units import Duration, parse_duration
 
 ErrorTypes = type[Exception] | tuple[type[Exception], ...]
 

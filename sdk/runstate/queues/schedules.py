@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from datetime import UTC, tzinfo
 from typing import Any
 
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.identity.keys import check_name
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.units import Duration, parse_duration
-from runstate.verbs.jobs import Locate
+from runstate.queues.jobs.job import Locate
 
 
 def parse(name: str, cron: str | None, every: Duration | None, time_zone: str | tzinfo | None) -> dict[str, Any]:

@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.long_poll import poll_while
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.waits.long_poll import poll_while
 from runstate.errors import BarrierCancelledError, TimeoutError
 
 Barrier = Mapping[str, Any]  # the server's JSON

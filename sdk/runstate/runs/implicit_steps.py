@@ -8,14 +8,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.history.facts import Facts
-from runstate._operations.durable.state.routines import ROUTINE, Routine
-from runstate._runtime.loop import run_async, run_sync
-from runstate.keys import hash_args
-from runstate.verbs.placement import place
-from runstate.verbs.runs import Run
+from runstate._core.identity.keys import hash_args
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.flows import Step, run_step
+from runstate.durable.history.facts import Facts
+from runstate.durable.state.routines import ROUTINE, Routine
+from runstate.runs.placement import place
+from runstate.runs.run import Run
 
 T = TypeVar("T")
 

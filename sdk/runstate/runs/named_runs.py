@@ -6,9 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.durable.state.refusing import failing_job
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate.durable.state.refusing import failing_job
 from runstate.errors import NotFoundError
 
 _ID_SHAPE = re.compile(r"scp_[0-9a-f]{20}")

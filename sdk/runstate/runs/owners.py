@@ -28,10 +28,16 @@ from itertools import islice
 from types import FrameType, MethodType
 from typing import Any
 
-from runstate._operations.call_tracking import resuming, save_variables, setting
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.engine.branches import seconds_to_spread
-from runstate._operations.durable.state.routines import (
+from runstate._core.resources.lookup import is_split
+from runstate._core.runtime.frames.frame_leases import stack
+from runstate._core.runtime.reporting import report, report_once
+from runstate._core.runtime.signals import wait_blocking
+from runstate._core.work.call_tracking import resuming, save_variables, setting
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.job_context import JOB, JobContext
+from runstate._core.work.pool_work import POOL_JOB, is_settled
+from runstate.durable.engine.branches import seconds_to_spread
+from runstate.durable.state.routines import (
     ROUTINE,
     RUNNING,
     Execution,
@@ -39,14 +45,8 @@ from runstate._operations.durable.state.routines import (
     current_runner,
     outside_history,
 )
-from runstate._operations.job_context import JOB, JobContext
-from runstate._operations.lookup import is_split
-from runstate._operations.pool_work import POOL_JOB, is_settled
-from runstate._runtime.frame_leases import stack
-from runstate._runtime.reporting import report, report_once
 from runstate.errors import ConfigError, NonRetryableError
-from runstate.signals import wait_blocking
-from runstate.verbs.runs import POOL_USE, USE, Run, Use, outlives_job, used_run
+from runstate.runs.run import POOL_USE, USE, Run, Use, outlives_job, used_run
 
 FIELDS_MAX = 32  # of a queue's item, among which a reply is looked for
 _LAST_SENDER = "_runstate_sender"  # the attribute of a queue that has the owner of its last message

@@ -20,15 +20,15 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.routines import ROUTINE, Routine
-from runstate._session.session import Space
+from runstate._core.identity.keys import hash_args
+from runstate._core.session.session import Space
+from runstate._core.work.verdicts import classify
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import Record
+from runstate.durable.history.store import Store
+from runstate.durable.state.routines import ROUTINE, Routine
 from runstate.errors import ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError
-from runstate.keys import hash_args
-from runstate.verbs.runs import Run, run_info
+from runstate.runs.run import Run, run_info
 
 MARKER_NAME = "replay marker"
 

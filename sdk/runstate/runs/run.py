@@ -20,27 +20,27 @@ from datetime import datetime
 from decimal import Decimal
 from typing import Any
 
-from runstate import _native
-from runstate._operations.billing.spending import read_run_total
-from runstate._operations.call_tracking import call_variable
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.job_context import JOB, JobContext, job_in
-from runstate._operations.named_runs import join_run
-from runstate._operations.pool_work import POOL_JOB, is_settled
-from runstate._operations.purges import is_missing_run, purge_run
-from runstate._runtime.checking import is_checking
-from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
-from runstate._runtime.reporting import report_once
-from runstate._runtime.single_flight import SingleFlightCache
-from runstate._runtime.timestamps import parse_deadline
-from runstate._session.cancellations import CancellationPoller, WatchedRun
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.identity.keys import check_name, hash_args
+from runstate._core.runtime import native
+from runstate._core.runtime.checking import is_checking
+from runstate._core.runtime.loop import PrivateLoop, private_loop, run_sync
+from runstate._core.runtime.reporting import report_once
+from runstate._core.runtime.signals import AnyOf, Flag, Signal, call_in
+from runstate._core.runtime.single_flight import SingleFlightCache
+from runstate._core.session.cancellations import CancellationPoller, WatchedRun
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.values.timestamps import parse_deadline
+from runstate._core.work.call_tracking import call_variable
+from runstate._core.work.context import RunContext, RunInfo, context
+from runstate._core.work.job_context import JOB, JobContext, job_in
+from runstate._core.work.pool_work import POOL_JOB, is_settled
+from runstate.config.units import Duration
+from runstate.durable.state.routines import ROUTINE
 from runstate.errors import ConfigError, ConflictError, NonRetryableError, NotFoundError, RunstateError, StoppedError
-from runstate.keys import check_name, hash_args
-from runstate.signals import AnyOf, Flag, Signal, call_in
-from runstate.units import Duration
-from runstate.verbs.context import RunContext, RunInfo, context
+from runstate.runs.named_runs import join_run
+from runstate.runs.purges import is_missing_run, purge_run
+from runstate.runs.spending import read_run_total
 
 POLL_INTERVAL_SECONDS = 5.0
 GENERATED_KEY = "runstate:"  # begins the key that a durable job gives to a child without one
@@ -195,7 +195,7 @@ class Run:
         self.transient_id = None if parent is None else _transient_id(parent, self._key_and_tags.get("key"))
         self._existing = existing
         self._cache: dict[Hashable, _CachedRun] = {}
-        self._lock = _native.Lock()
+        self._lock = native.Lock()
         self._active_calls = Counter[PrivateLoop]()  # per loop, so a fork ignores its parent's calls
         self._polling_loop: PrivateLoop | None = None
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from weakref import WeakKeyDictionary
 
-from runstate import _native
-from runstate._operations.job_context import JOB
-from runstate._runtime import frame_leases
-from runstate.keys import hash_args
+from runstate._core.identity.keys import hash_args
+from runstate._core.runtime import native
+from runstate._core.runtime.frames import frame_leases
+from runstate._core.work.job_context import JOB
 
 # For each attempt, the number of its calls with each identity.
 _counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
-_lock = _native.Lock()
+_lock = native.Lock()
 
 
 def count_call(identity: str) -> str:

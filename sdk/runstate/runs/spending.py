@@ -6,12 +6,12 @@ from decimal import Context, Decimal
 from functools import reduce
 from typing import Any
 
-from runstate._operations.lookup import put_by_name
-from runstate._operations.purges import is_missing_run
-from runstate._runtime import reporting
-from runstate._session.session import Space
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.lookup import put_by_name
+from runstate._core.runtime import reporting
+from runstate._core.session.session import Space
 from runstate.errors import ConfigError, ConflictError, NotFoundError
-from runstate.keys import check_name
+from runstate.runs.purges import is_missing_run
 
 PAGE_ROWS = 1000
 READS_MAX = 3

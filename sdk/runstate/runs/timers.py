@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.background_retry import create_or_undo, send_with_retries
-from runstate._operations.long_poll import poll_while
-from runstate._session.session import Space
-from runstate._transport.encoding import quote_segment
-from runstate._transport.retrying import Reply
+from runstate._core.session.background_retry import create_or_undo, send_with_retries
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import quote_segment
+from runstate._core.transport.retrying import Reply
+from runstate._core.waits.long_poll import poll_while
 from runstate.errors import ConflictError, DeadlineExceededError, RunstateError, ScopeCancelledError, TimeoutError
 
 Timer = Mapping[str, Any]  # the server's JSON

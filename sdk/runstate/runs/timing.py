@@ -18,21 +18,21 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from runstate._operations.barriers import arrive, create_barrier, wait_released
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.job_context import JOB
-from runstate._operations.timers import arm, wait_fired
-from runstate._runtime.checking import is_checking
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.timestamps import parse_moment
+from runstate._core.identity.keys import NAME_CHARACTERS, check_name, hash_args
+from runstate._core.runtime.checking import is_checking
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.values.timestamps import parse_moment
+from runstate._core.work.job_context import JOB
+from runstate.config.units import Duration, check_count, parse_duration
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.state.routines import ROUTINE
 from runstate.errors import ConfigError, ConflictError
-from runstate.keys import NAME_CHARACTERS, check_name, hash_args
-from runstate.units import Duration, check_count, parse_duration
-from runstate.verbs.implicit_steps import current_facts, unless_recorded
-from runstate.verbs.placement import home_of
-from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.senders import count_call
+from runstate.runs.barriers import arrive, create_barrier, wait_released
+from runstate.runs.implicit_steps import current_facts, unless_recorded
+from runstate.runs.placement import home_of
+from runstate.runs.run import Run, Verbs
+from runstate.runs.senders import count_call
+from runstate.runs.timers import arm, wait_fired
 
 _keys_in_use: set[tuple[int, str, str]] = set()  # process ID, barrier and arrival key of each waiting call
 

@@ -1,1 +1,1 @@
-"""The verbs that the handler of a durable job calls."""
+"""What the handler of a durable job calls: `step`, `receive`, `ask` and `part`."""

@@ -10,25 +10,25 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
-from runstate._operations import call_tracking
-from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.history.store import QUESTION_BYTES_MAX
-from runstate._operations.durable.questions import run_question
-from runstate._operations.durable.state.routines import ROUTINE, Routine
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.threads import is_async
-from runstate._values.codec import QUESTION_DATA
-from runstate._values.encoding import serialize
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.threads import is_async
+from runstate._core.values.codec import QUESTION_DATA
+from runstate._core.values.encoding import serialize
+from runstate._core.work import call_tracking
+from runstate._core.work.context import context, use_context
+from runstate._core.work.delays import parse_delay
+from runstate.config.units import Duration
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.fake_routine import FakeRoutine, fake_routine
+from runstate.durable.history.rules import Record
+from runstate.durable.history.store import QUESTION_BYTES_MAX
+from runstate.durable.questions import run_question
+from runstate.durable.state.routines import ROUTINE, Routine
 from runstate.errors import ConfigError, ValidationError
-from runstate.units import Duration
-from runstate.verbs.context import context, use_context
-from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
-from runstate.verbs.jobs import Job, Question, asking_job, question_of, with_job
-from runstate.verbs.owners import check_job, refuse_wait, require_run
-from runstate.verbs.question_rows import list_questions, read_question
-from runstate.verbs.runs import Run, Verbs
+from runstate.queues.jobs.job import Job, Question, asking_job, question_of, with_job
+from runstate.queues.jobs.question_rows import list_questions, read_question
+from runstate.runs.owners import check_job, refuse_wait, require_run
+from runstate.runs.run import Run, Verbs
 
 Notify = Callable[[Question], object]
 

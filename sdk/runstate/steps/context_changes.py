@@ -10,8 +10,8 @@ from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
 
-from runstate._runtime.reporting import report_once
-from runstate.verbs.once import frameworks
+from runstate._core.runtime.reporting import report_once
+from runstate.limits.once import frameworks
 
 VALUES_MAX = 10_000  # that are compared, nearest first
 

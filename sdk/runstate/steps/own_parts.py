@@ -6,15 +6,15 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from runstate._operations.durable.state.routines import ROUTINE, RUNNING, Routine
-from runstate._operations.job_context import JOB
-from runstate._operations.streams.choices import UNSTREAMED
-from runstate._operations.streams.parts import Part
-from runstate._runtime.reporting import report_once
-from runstate._runtime.surrogates import join_surrogates
+from runstate._core.identity.keys import check_name
+from runstate._core.runtime.reporting import report_once
+from runstate._core.values.surrogates import join_surrogates
+from runstate._core.work.job_context import JOB
+from runstate.durable.state.routines import ROUTINE, RUNNING, Routine
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.verbs.owners import check_job, warn_if_stray
+from runstate.runs.owners import check_job, warn_if_stray
+from runstate.streams.choices import UNSTREAMED
+from runstate.streams.parts import Part
 
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # controls, line breaks, lone surrogates
 

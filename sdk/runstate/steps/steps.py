@@ -10,35 +10,35 @@ from contextlib import nullcontext
 from datetime import UTC, datetime
 from typing import Any, TypeVar, overload
 
-from runstate._operations import call_tracking
-from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.engine.calls import DurableCall, run_blocking
-from runstate._operations.durable.engine.early_errors import try_other_version
-from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.history.ties import Traits
-from runstate._operations.durable.state import step_names
-from runstate._operations.durable.state.changed_arguments import ChangedArguments
-from runstate._operations.durable.state.routines import ROUTINE, Routine
-from runstate._operations.durable.waits import run_wait
-from runstate._operations.durable.warnings import tools
-from runstate._operations.streams.choices import UNSTREAMED
-from runstate._runtime.plain_data import captured
-from runstate._runtime.reporting import report_once
-from runstate._runtime.threads import is_async
-from runstate._values.codec import result_codec
+from runstate._core.identity.keys import check_name
+from runstate._core.identity.plain_data import captured
+from runstate._core.resources.declarations import check_attempts
+from runstate._core.runtime.reporting import report_once
+from runstate._core.runtime.threads import is_async
+from runstate._core.values.codec import result_codec
+from runstate._core.work import call_tracking
+from runstate._core.work.context import context, use_context
+from runstate._core.work.delays import parse_delay
+from runstate.config.units import Duration
+from runstate.durable.engine.calls import DurableCall, run_blocking
+from runstate.durable.engine.early_errors import try_other_version
+from runstate.durable.fake_routine import FakeRoutine, fake_routine
+from runstate.durable.flows import Step, run_step
+from runstate.durable.history.ties import Traits
+from runstate.durable.state import step_names
+from runstate.durable.state.changed_arguments import ChangedArguments
+from runstate.durable.state.routines import ROUTINE, Routine
+from runstate.durable.waits import run_wait
+from runstate.durable.warnings import tools
 from runstate.errors import ConfigError, DivergedError, NonRetryableError, ValidationError
-from runstate.keys import check_name
-from runstate.units import Duration
-from runstate.verbs.context import context, use_context
-from runstate.verbs.declarations import check_attempts
-from runstate.verbs.durable.context_changes import warning_of_changes
-from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
-from runstate.verbs.durable.traits import traits_in, traits_of
-from runstate.verbs.once import frameworks
-from runstate.verbs.once.call_keys import KeyMaker
-from runstate.verbs.owners import check_job, refuse_wait, require_job, warn_if_unrecorded
-from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
-from runstate.verbs.wrapper import check_function
+from runstate.limits.calls.wrapper import check_function
+from runstate.limits.once import frameworks
+from runstate.limits.once.call_keys import KeyMaker
+from runstate.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
+from runstate.runs.owners import check_job, refuse_wait, require_job, warn_if_unrecorded
+from runstate.steps.context_changes import warning_of_changes
+from runstate.steps.traits import traits_in, traits_of
+from runstate.streams.choices import UNSTREAMED
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -9,11 +9,11 @@ from itertools import islice
 from typing import Any
 from uuid import UUID
 
-from runstate._operations.durable.history.ties import Traits
-from runstate._operations.durable.state.routines import Routine
-from runstate._runtime.definitions import attributes
-from runstate.keys import hash_args
-from runstate.verbs.once import frameworks
+from runstate._core.identity.definitions import attributes
+from runstate._core.identity.keys import hash_args
+from runstate.durable.history.ties import Traits
+from runstate.durable.state.routines import Routine
+from runstate.limits.once import frameworks
 
 TRAITS_MAX = 32  # of one object, nearest first
 MEMBERS_MAX = 64

@@ -1,1 +1,1 @@
-"""Write the text of durable jobs to their streams, and read those streams."""
+"""The streams of jobs: their parts, their readers, and the formats for browsers and chat libraries."""

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from runstate.errors import ConfigError
-from runstate.verbs.streams.ag_ui_messages import Messages
-from runstate.verbs.streams.chat_formats import ChatEncoder, ChatPart, Chunk
-from runstate.verbs.streams.sse_formats import error_text, event
+from runstate.streams.ag_ui_messages import Messages
+from runstate.streams.chat_formats import ChatEncoder, ChatPart, Chunk
+from runstate.streams.sse_formats import error_text, event
 
 QUIET_SECONDS = 2  # after which a message that has not ended gives way to the next
 

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from runstate.verbs.streams.chat_formats import ChatPart, Chunk
+from runstate.streams.chat_formats import ChatPart, Chunk
 
 Message = dict[str, Any]
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from runstate._operations.streams.outbox import Outbox, PartId
-from runstate._operations.streams.parts import Part, well_formed
+from runstate.streams.outbox import Outbox, PartId
+from runstate.streams.parts import Part, well_formed
 
 VALUE_CHARACTERS = 8_000  # of arguments or a result. Even with escapes, their piece fits into one write.
 NAME_CHARACTERS = 256

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.streams.subscriptions import Page
-from runstate.verbs.streams.sse_formats import Encoder, ending_of
+from runstate.streams.sse_formats import Encoder, ending_of
+from runstate.streams.subscriptions import Page
 
 Chunk = Mapping[str, Any]  # the data of one event
 

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TypedDict
 
-from runstate._operations.call_tracking import call_variable
+from runstate._core.work.call_tracking import call_variable
 from runstate.errors import ConfigError
 
 UNSTREAMED: ContextVar[bool] = call_variable("runstate_unstreamed", False)  # inside a step with stream=False

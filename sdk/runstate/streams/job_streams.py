@@ -11,11 +11,11 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from runstate._operations.streams.call_parts import CallParts, ShownTool, short_name
-from runstate._operations.streams.choices import Choice
-from runstate._operations.streams.outbox import Outbox, PartId
-from runstate._operations.streams.parts import Part
-from runstate.keys import hash_args
+from runstate._core.identity.keys import hash_args
+from runstate.streams.call_parts import CallParts, ShownTool, short_name
+from runstate.streams.choices import Choice
+from runstate.streams.outbox import Outbox, PartId
+from runstate.streams.parts import Part
 
 
 class JobStream:

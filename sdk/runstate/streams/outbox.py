@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from runstate import _native
-from runstate._operations.job_context import Delivery
-from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report_once
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime import native
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.reporting import report_once
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.work.job_context import Delivery
 from runstate.errors import RunstateError, is_transient
 
 STREAM_CHARACTERS_MAX = 4 << 20  # these four are the cluster's limits
@@ -65,7 +65,7 @@ class Outbox:
     def __init__(self, delivery: Delivery, keep_ms: int | None) -> None:
         self.delivery = delivery
         self._keep_ms = keep_ms
-        self._lock = _native.Lock()
+        self._lock = native.Lock()
         self._drafts: list[_Draft] = []
         self._latest: dict[PartId, _Draft] = {}
         self._numbered: deque[dict[str, Any]] = deque()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import io
 
-from runstate import _native
-from runstate._operations.streams.outbox import STREAM_CHARACTERS_MAX, Outbox, PartId
+from runstate._core.runtime import native
+from runstate.streams.outbox import STREAM_CHARACTERS_MAX, Outbox, PartId
 
 
 class Part:
@@ -14,7 +14,7 @@ class Part:
     def __init__(self, outbox: Outbox, id: PartId, stored: str = "", *, has_ended: bool = False) -> None:
         self.id = id
         self._outbox = outbox
-        self._lock = _native.Lock()
+        self._lock = native.Lock()
         self._text = io.StringIO(stored, newline="")  # its position is the end of what this pass has written
         self._high_surrogate = ""
         self._has_ended = has_ended

@@ -8,11 +8,11 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from runstate._operations.streams.subscriptions import Page, Subscription
-from runstate._runtime import worker_loop
-from runstate._runtime.loop import run_async, run_sync
+from runstate._core.identity.keys import OMIT_NONE
+from runstate._core.runtime import worker_loop
+from runstate._core.runtime.loop import run_async, run_sync
 from runstate.errors import ConfigError
-from runstate.keys import OMIT_NONE
+from runstate.streams.subscriptions import Page, Subscription
 
 Subscribe = Callable[[], Coroutine[Any, Any, Subscription]]  # runs on the private loop
 

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
-from runstate._operations.streams.subscriptions import Page
+from runstate.streams.subscriptions import Page
 
 Reason = Literal["not_found", "bad_cursor", "error"]
 

@@ -16,15 +16,15 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
-from runstate._operations.event_stream import WAIT_SECONDS
-from runstate._operations.job_context import JOB, raise_if_attempt_ended
-from runstate._runtime.loop import private_loop
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.signals import AnyOf, Flag, Signal, wait_async, wait_blocking
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.waits.event_stream import WAIT_SECONDS
+from runstate._core.work.job_context import JOB, raise_if_attempt_ended
 from runstate.codes import map_error
 from runstate.errors import ConfigError, RunstateError
-from runstate.signals import AnyOf, Flag, Signal, wait_async, wait_blocking
 
 READERS_MAX = 256  # the cluster's limit for one poll
 # The shortest time between two polls. A poll costs the node time for each of its readers, so large ones wait longer.

@@ -41,14 +41,14 @@ from itertools import count
 from typing import Any
 
 import runstate
-from runstate._runtime.loop import run_sync
-from runstate._session.session import Session, all_sessions
+from runstate._core.runtime.loop import run_sync
+from runstate._core.session.session import Session, all_sessions
+from runstate.config.units import Duration, parse_duration
+from runstate.durable.fake_routine import EmittedEvent, FakeJob
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
-from runstate.units import Duration, parse_duration
-from runstate.verbs.durable.fake_failure import failure
-from runstate.verbs.durable.fake_job import EmittedEvent, FakeJob
-from runstate.verbs.durable.job_block import job
+from runstate.testing.fake_failure import failure
+from runstate.testing.fake_job import job
 
 __all__ = ["EmittedEvent", "FakeJob", "Server", "failure", "job", "server"]
 

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Literal, TypeVar
 
-from runstate._operations.consuming.deliveries import format_error
-from runstate._values.codec import PLAIN
+from runstate._core.identity.keys import check_name
+from runstate._core.values.codec import PLAIN
+from runstate._core.work.deliveries import format_error
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.verbs.job_steps import JobStep, StepContent
-from runstate.verbs.queues.failures import Failure
+from runstate.queues.failures import Failure
+from runstate.queues.jobs.job_steps import JobStep, StepContent
 
 I = TypeVar("I")  # noqa: E741
 

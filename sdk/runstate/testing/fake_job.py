@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from runstate._operations.call_tracking import setting
-from runstate._values.codec import MESSAGE_DATA
+from runstate._core.identity.keys import check_name
+from runstate._core.runtime.signals import Flag
+from runstate._core.values.codec import MESSAGE_DATA
+from runstate._core.work.call_tracking import setting
+from runstate._core.work.context import RunContext, RunInfo, use_context
+from runstate.config.units import check_count
+from runstate.durable.fake_routine import FAKE_ROUTINE, FakeExecution, FakeJob, FakeRoutine
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.signals import Flag
-from runstate.units import check_count
-from runstate.verbs import owners
-from runstate.verbs.context import RunContext, RunInfo, use_context
-from runstate.verbs.durable.fake_job import FAKE_ROUTINE, FakeExecution, FakeJob, FakeRoutine
+from runstate.runs import owners
 
 Answers = Sequence[Any] | Callable[[Any], Any]
 

@@ -16,13 +16,16 @@ execFileSync(process.execPath, [createRequire(import.meta.url).resolve('typescri
 
 // The lease renewal thread is embedded as a string. A separate file would be missing once an application is bundled.
 const { outputFiles } = buildSync({
-  entryPoints: ['dist/leases/thread-main.js'],
+  entryPoints: ['dist/core/leases/thread-main.js'],
   bundle: true,
   platform: 'node',
   format: 'cjs',
   write: false,
 });
-writeFileSync('dist/leases/thread-source.js', `export const THREAD_SOURCE = ${JSON.stringify(outputFiles[0].text)};\n`);
+writeFileSync(
+  'dist/core/leases/thread-source.js',
+  `export const THREAD_SOURCE = ${JSON.stringify(outputFiles[0].text)};\n`,
+);
 
 // For loaders whose `require` cannot load an ES module, such as Jest's.
 const { metafile } = buildSync({

@@ -1,4 +1,4 @@
-// Reads the server's OpenAPI document from standard input and prints src/transport/schema.ts. `make generate` runs it.
+// Reads the server's OpenAPI document from standard input and prints src/core/transport/schema.ts. `make generate` runs it.
 //
 // The output has the schemas of the routes of a space, and a `Routes` table by which requests are type-checked.
 

@@ -1,34 +1,59 @@
 /** `Runstate`, the client that provides the verbs and the handles. */
 
-import { type Abortable, checkName, show } from './arguments.js';
-import type { RunstateOptions } from './config.js';
-import type { Duration } from './durations.js';
+import { type Abortable, checkName, show } from './config/arguments.js';
+import type { RunstateOptions } from './config/config.js';
+import type { Duration } from './config/durations.js';
+import { isPlainObject } from './core/runtime/json.js';
+import type { Amount } from './core/runtime/money.js';
+import { Session } from './core/session/session.js';
+import { Space } from './core/session/space.js';
+import type { Stored } from './core/values/payloads.js';
+import type { AnyFunction } from './core/work/call-tracking.js';
+import { reportCost, reportUnits } from './core/work/charges.js';
+import { context, type RunContext } from './core/work/context.js';
+import { interruptible } from './core/work/regions.js';
+import type { JobMessage } from './durable/history/store.js';
+import { keepingBusy } from './durable/state/routines.js';
+import { callThrough } from './durable/through.js';
 import { ConfigError } from './errors.js';
 import { BudgetsAPI } from './handles/budgets.js';
-import { DiagnosticsAPI } from './handles/diagnostics.js';
 import { MailboxesAPI } from './handles/mailboxes.js';
 import { PoolsAPI } from './handles/pools.js';
 import { QuotasAPI } from './handles/quotas.js';
 import { ScopeHandle, ScopesAPI } from './handles/scopes.js';
 import { WorkLimitsAPI } from './handles/work-limits.js';
-import { isPlainObject } from './json.js';
-import type { Amount } from './money.js';
-import { reportCost, reportUnits } from './operations/billing/charges.js';
-import { readRunTotal } from './operations/billing/spending.js';
-import { callThrough } from './operations/bound-work.js';
-import type { AnyFunction } from './operations/call-tracking.js';
-import { interruptible } from './operations/durable/state/regions.js';
-import type { PurgeOptions } from './operations/purges.js';
-import { keepingBusy } from './operations/durable/state/routines.js';
-import type { JobMessage } from './operations/durable/history/store.js';
-import type { Stored } from './operations/payloads.js';
-import { Session } from './session/session.js';
-import { Space } from './session/space.js';
-import { budget, type BudgetOptions } from './verbs/budget.js';
-import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
-import { context, type RunContext } from './verbs/context.js';
-import { currentRun } from './verbs/current-run.js';
-import { ask, type AskOptions, findQuestion, questionsInRun } from './verbs/durable/asking.js';
+import { budget, type BudgetOptions } from './limits/billing/budget.js';
+import { checkFunction } from './limits/calls/wrapper.js';
+import {
+  limit,
+  type LimitOptions,
+  slots,
+  type SlotsOptions,
+  take,
+  type TakeOptions,
+} from './limits/capacity/capacity.js';
+import { once, type OnceFunction, type OnceOptions } from './limits/once/decorator.js';
+import { setup, type SetupOptions } from './limits/setup.js';
+import { asUseBlock } from './queues/job-keys.js';
+import type { Question } from './queues/jobs/job.js';
+import type { QuestionsOptions } from './queues/jobs/question-rows.js';
+import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb } from './queues/queue.js';
+import { register } from './queues/redefinitions.js';
+import { checkReplay, type CheckReplayOptions, type ReplayReport } from './queues/worker/replay-check.js';
+import { serve, type ServeOptions } from './queues/worker/worker.js';
+import { currentRun } from './runs/current-run.js';
+import { currentFacts } from './runs/implicit-steps.js';
+import { DiagnosticsAPI } from './runs/observing/diagnostics.js';
+import { emit, runEvents, type RunEvents } from './runs/observing/events.js';
+import { type RunStatus, status } from './runs/observing/watching.js';
+import { useBlock } from './runs/owners.js';
+import type { PurgeOptions } from './runs/purges.js';
+import { Run } from './runs/run.js';
+import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './runs/run-origins.js';
+import { readRunTotal } from './runs/spending.js';
+import { sleep, type SleepOptions, together, type TogetherOptions } from './runs/timing.js';
+import { ask, type AskOptions, findQuestion, questionsInRun } from './steps/asking.js';
+import { part } from './steps/own-parts.js';
 import {
   jobStartedAt,
   jobVersion,
@@ -39,26 +64,8 @@ import {
   step,
   type StepOptions,
   type StepResult,
-} from './verbs/durable/steps.js';
-import { emit, runEvents, type RunEvents } from './verbs/events.js';
-import { currentFacts } from './verbs/implicit-steps.js';
-import type { Question } from './verbs/jobs.js';
-import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
-import type { QuestionsOptions } from './verbs/questions.js';
-import { asUseBlock } from './verbs/queues/job-keys.js';
-import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb } from './verbs/queues/queue.js';
-import { register } from './verbs/queues/redefinitions.js';
-import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs/queues/replay-check.js';
-import { serve, type ServeOptions } from './verbs/queues/worker.js';
-import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
-import { useBlock } from './verbs/owners.js';
-import { Run } from './verbs/runs.js';
-import { part } from './verbs/streams/own-parts.js';
-import { setup, type SetupOptions } from './verbs/setup.js';
-import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
-import { type RunStatus, status } from './verbs/watching.js';
-import { checkFunction } from './verbs/wrapper.js';
-import { type Testing, testing } from './verbs/durable/job-block.js';
+} from './steps/steps.js';
+import { type Testing, testing } from './testing/fake-job.js';
 
 /**
  * A client for one space and run. Creating it sends no request, and its settings are validated on first use.

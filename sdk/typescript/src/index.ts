@@ -44,36 +44,35 @@ export const configure: Runstate['configure'] = runstate.configure.bind(runstate
 export const emit: Runstate['emit'] = runstate.emit.bind(runstate);
 export const events: Runstate['events'] = runstate.events;
 export const testing: Runstate['testing'] = runstate.testing;
-export { reportCost, reportUnits } from './operations/billing/charges.js';
-export { context, type RunContext, type RunInfo } from './verbs/context.js';
+export { reportCost, reportUnits } from './core/work/charges.js';
+export { context, type RunContext, type RunInfo } from './core/work/context.js';
 
 export { Runstate };
+export type { Abortable, Moment } from './config/arguments.js';
+export type { ErrorLogger, JobFailure, Logger, PayloadStore, RunstateOptions } from './config/config.js';
+export type { Duration, Per } from './config/durations.js';
+export type { Keyed, LimitKey } from './core/resources/limit-keys.js';
+export { type Amount, decimalToMinor, minorToDecimal } from './core/runtime/money.js';
+export type { NotStorable, Stored } from './core/values/payloads.js';
+export { RetryLater } from './core/work/delays.js';
 export * from './errors.js';
-export { RetryLater } from './operations/consuming/delays.js';
-export { type Amount, decimalToMinor, minorToDecimal } from './money.js';
+export type { PurgeOptions } from './runs/purges.js';
 export { VERSION } from './version.js';
-export type { Abortable, Moment } from './arguments.js';
-export type { ErrorLogger, JobFailure, Logger, PayloadStore, RunstateOptions } from './config.js';
-export type { Duration, Per } from './durations.js';
-export type { PurgeOptions } from './operations/purges.js';
-export type { Keyed, LimitKey } from './operations/limit-keys.js';
-export type { NotStorable, Stored } from './operations/payloads.js';
 
-export type { BudgetOptions } from './verbs/budget.js';
-export type { OptionalBudget } from './verbs/budget-settings.js';
-export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
-export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js';
-export type { FakeFailureOptions } from './verbs/durable/fake-failure.js';
-export type { JobStep, StepToUndo } from './verbs/job-steps.js';
-export type { StepContent, ToolCall } from './operations/durable/history/content.js';
-export type { JobMessage } from './operations/durable/history/store.js';
-export type { AskOptions } from './verbs/durable/asking.js';
-export type { AnswerOptions, QuestionsOptions } from './verbs/questions.js';
-export type { FakeJob } from './verbs/durable/fake-job.js';
-export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
-export type { FailedOptions, RetryFailedOptions } from './verbs/queues/failed-jobs.js';
-export type { Failure } from './verbs/queues/failures.js';
-export type { GatherOptions } from './verbs/queues/gather.js';
+export type { LimitDeclaration, SlotsDeclaration } from './core/resources/declarations.js';
+export type { FakeJob } from './durable/fake-routine.js';
+export type { StepContent, ToolCall } from './durable/history/content.js';
+export type { JobMessage } from './durable/history/store.js';
+export type { BudgetOptions } from './limits/billing/budget.js';
+export type { OptionalBudget } from './limits/billing/budget-settings.js';
+export type { PerCall } from './limits/calls/wrapper.js';
+export type { LimitOptions, SlotsOptions, TakeOptions } from './limits/capacity/capacity.js';
+export type { OnceFunction, OnceOptions } from './limits/once/decorator.js';
+export type { UnitsOption } from './limits/requirements.js';
+export type { QueueDeclaration, SetupOptions } from './limits/setup.js';
+export type { Failure } from './queues/failures.js';
+export type { GatherOptions } from './queues/gather/gather.js';
+export type { FailedOptions, RetryFailedOptions } from './queues/jobs/failed-jobs.js';
 export {
   Job,
   type Question,
@@ -83,39 +82,39 @@ export {
   type StepsOptions,
   TaskFailedError,
   type TaskFailedFields,
-} from './verbs/jobs.js';
-export type { JobStatus, WaitsFor } from './verbs/job-status.js';
-export type { AnswerWaitOptions, WaitingJob, WaitingOptions } from './verbs/queues/waiting-jobs.js';
-export type { OnceFunction, OnceOptions } from './verbs/once.js';
-export type { AgentOptions, HookOptions, Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
-export type { UnitsOption } from './verbs/requirements.js';
-export type { Backoff, ErrorClass } from './verbs/queues/retries.js';
-export type { ChildOptions, RunOptions } from './verbs/run-origins.js';
-export type { ScheduleOptions } from './verbs/queues/schedules.js';
-export type { CheckReplayOptions, ReplayProblem, ReplayReport } from './verbs/queues/replay-check.js';
-export type { ServeOptions } from './verbs/queues/worker.js';
-export type { QueueDeclaration, SetupOptions } from './verbs/setup.js';
-export type { StreamContent } from './operations/streams/choices.js';
-export type { Piece, StreamOptions } from './verbs/streams/pieces.js';
-export { sse, SSE_HEADERS, type SseOptions } from './verbs/streams/sse.js';
-export type { SleepOptions, TogetherOptions } from './verbs/timing.js';
-export type { EventsOptions, RunEvent, RunEvents } from './verbs/events.js';
-export type { RunStatus } from './verbs/watching.js';
-export type { PerCall } from './verbs/wrapper.js';
+} from './queues/jobs/job.js';
+export type { JobStatus, WaitsFor } from './queues/jobs/job-status.js';
+export type { JobStep, StepToUndo } from './queues/jobs/job-steps.js';
+export type { AnswerOptions, QuestionsOptions } from './queues/jobs/question-rows.js';
+export { sse, SSE_HEADERS, type SseOptions } from './queues/jobs/sse.js';
+export type { AnswerWaitOptions, WaitingJob, WaitingOptions } from './queues/jobs/waiting-jobs.js';
+export type { AgentOptions, HookOptions, Queue, QueueOptions, SendOptions } from './queues/queue.js';
+export type { Backoff, ErrorClass } from './queues/retries.js';
+export type { ScheduleOptions } from './queues/schedules.js';
+export type { CheckReplayOptions, ReplayProblem, ReplayReport } from './queues/worker/replay-check.js';
+export type { ServeOptions } from './queues/worker/worker.js';
+export type { EventsOptions, RunEvent, RunEvents } from './runs/observing/events.js';
+export type { RunStatus } from './runs/observing/watching.js';
+export type { ChildOptions, RunOptions } from './runs/run-origins.js';
+export type { SleepOptions, TogetherOptions } from './runs/timing.js';
+export type { AskOptions } from './steps/asking.js';
+export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './steps/steps.js';
+export type { StreamContent } from './streams/choices.js';
+export type { Piece, StreamOptions } from './streams/pieces.js';
+export type { FakeFailureOptions } from './testing/fake-failure.js';
 
-export type { MeteredCall, MeteredCallOptions, UsageReport } from './llm/calls.js';
-export type { TokenEstimate } from './llm/estimates.js';
-export type { MeterBudget, MeterLimits } from './llm/limits.js';
-export { type InstrumentOptions, Meter, type MeterOptions } from './llm/meter.js';
-export type { ModelPrices, PricesEntry } from './llm/prices.js';
 export { refusalOf } from './codes.js';
+export type { MeterBudget, MeterLimits } from './llm/accounts/limits.js';
+export type { MeteredCall, MeteredCallOptions, UsageReport } from './llm/calls.js';
+export { type InstrumentOptions, Meter, type MeterOptions } from './llm/meter.js';
+export type { TokenEstimate } from './llm/pricing/estimates.js';
+export type { ModelPrices, PricesEntry } from './llm/pricing/prices.js';
 
-export * from './handles/barriers.js';
+export type { QuotaMode } from './core/resources/lookup.js';
+export type { WaitOptions } from './core/waits/long-poll.js';
 export * from './handles/budgets.js';
 export * from './handles/claims.js';
 export { type AdmittedWork, Delivery, type Resources } from './handles/deliveries.js';
-export * from './handles/diagnostics.js';
-export type { EventPage, EventsAPI, WatchedEvent, WatchOptions } from './handles/events.js';
 export * from './handles/groups.js';
 export type { HeldLease, LeaseView } from './handles/leases.js';
 export * from './handles/mailboxes.js';
@@ -129,8 +128,9 @@ export {
   type TaskStatus,
   TaskTicket,
 } from './handles/tasks.js';
-export type { WaitOptions } from './operations/long-poll.js';
-export type { QuotaMode } from './operations/lookup.js';
-export type { FakeJobOptions, Testing } from './verbs/durable/job-block.js';
-export * from './handles/timers.js';
 export * from './handles/work-limits.js';
+export * from './runs/barriers.js';
+export * from './runs/observing/diagnostics.js';
+export type { EventPage, EventsAPI, WatchedEvent, WatchOptions } from './runs/observing/event-log.js';
+export * from './runs/timers.js';
+export type { FakeJobOptions, Testing } from './testing/fake-job.js';

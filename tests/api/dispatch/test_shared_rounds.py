@@ -12,7 +12,7 @@ from tests.api.dispatch.test_batch import CLAIM, acquire, batch
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.mailbox import Box, payloads
 from tests.api.support.server import served
-from tests.simulation.harness.virtual_loop import VirtualLoop
+from tests.cluster_simulation.harness.virtual_loop import VirtualLoop
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.snapshot import Loader
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.test_installs import Load, follower, settle
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.cluster_simulation.test_installs import Load, follower, settle
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,4 @@
-"""The PySyncObj adapter. `tests/simulation/test_mutants.py` maps each of its guards to a test here or elsewhere."""
+"""The PySyncObj adapter. `tests/cluster_simulation/test_mutants.py` maps each of its guards to a test."""
 
 import time
 from itertools import product
@@ -8,7 +8,7 @@ import pytest
 
 from runstate_cluster.raft.messages import AppendEntries, RequestVote, Vote
 from tests.cluster.support.raft_state import elect, make_engine
-from tests.simulation.harness.single_node import INCARNATIONS, command
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, command
 
 
 def append(engine, previous, terms, commit=1):

@@ -6,8 +6,8 @@ import pytest
 
 from runstate_cluster.raft.messages import AppendResponse, PreVote, PreVoteResponse, RequestVote, TimeoutNow, Vote
 from runstate_cluster.raft.state import Role
-from tests.simulation.harness.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
-from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
+from tests.cluster_simulation.harness.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
 
 SHORTEST_S, LONGEST_S = (ms / 1000 for ms in ELECTION_TIMEOUT_MS)
 

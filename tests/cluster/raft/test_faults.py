@@ -22,8 +22,8 @@ from runstate_cluster.raft.messages import (
 )
 from runstate_cluster.raft.state import ENTRY, NO_OP
 from runstate_statemachine.machine import ApplyResult, Machine, Outcome
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
-from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runstate_cluster.raft.messages import AppendResponse
-from tests.simulation.harness.single_node import SingleNode, alone, command
+from tests.cluster_simulation.harness.single_node import SingleNode, alone, command
 
 
 def test_commit_index_covers_only_verified_entries_and_never_decreases() -> None:

@@ -3,8 +3,8 @@
 import asyncio
 
 from runstate_cluster.raft.messages import TimeoutNow
-from tests.simulation.harness.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
-from tests.simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
 
 
 def test_stopping_leader_transfers_leadership_first() -> None:

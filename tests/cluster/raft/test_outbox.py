@@ -5,7 +5,7 @@ import pytest
 from runstate_cluster.raft.messages import AppendResponse, RequestVote, Vote
 from runstate_cluster.raft.outbox import check_barrier
 from runstate_cluster.runtime.fatal import InvariantViolation
-from tests.simulation.harness.single_node import SingleNode, alone, command
+from tests.cluster_simulation.harness.single_node import SingleNode, alone, command
 
 
 def acknowledgement(term: int, match_index: int, round: int = 1, success: bool = True) -> AppendResponse:

@@ -14,7 +14,7 @@ from runstate_cluster.raft.proposal_queue import (
     Capacity,
 )
 from runstate_statemachine.schema.log_entry import OPERATOR, Entry, decode_entry, decode_operation, encode_operation
-from tests.simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
 
 
 def entries(node: SingleNode) -> list[Entry]:

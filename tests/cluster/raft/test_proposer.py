@@ -14,8 +14,8 @@ from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.transport.peers import BUFFER_MAX_BYTES
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import decode_entry, encode_entry
-from tests.simulation.harness.cluster import SimulatedCluster, attempt, simulate
-from tests.simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, attempt, simulate
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
 
 OPERATION = SimulatedCluster.operation(b"x")
 

@@ -6,8 +6,8 @@ import pytest
 
 from runstate_cluster.node import Unavailable
 from runstate_cluster.raft.messages import AppendEntries, ReadIndex, ReadIndexResponse
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
 
 
 def read(node: SingleNode, seconds: float = 5.0) -> asyncio.Task[int]:

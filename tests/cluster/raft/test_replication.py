@@ -7,8 +7,8 @@ import pytest
 from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expulsion
 from runstate_cluster.raft.proposal_queue import MAX_ENTRY_OPERATIONS, MAX_IN_FLIGHT
 from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
 
 
 def refuse(node: SingleNode, peer: str, round: int, last_index: int, hint: int) -> None:

@@ -10,7 +10,7 @@ import pytest
 from runstate_cluster.raft.state import RaftState, Role
 from runstate_cluster.runtime.fatal import InvariantViolation
 from tests.cluster.support.raft_state import elect, make_engine
-from tests.simulation.harness.single_node import command
+from tests.cluster_simulation.harness.single_node import command
 
 # Review a changed module before accepting it. DESIGN.md lists the parts that we use and those that are disabled.
 REVIEWED = {

@@ -6,8 +6,8 @@ import pytest
 
 from runstate_cluster.node import TransferRejected, Unavailable
 from runstate_cluster.raft.messages import TimeoutNow, TransferFailure, TransferRequest
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
 
 SECONDS = 8.0
 

@@ -9,7 +9,7 @@ from runstate_cluster.raft.messages import AppendResponse
 from runstate_cluster.replica.applier import SLICE_S
 from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
-from tests.simulation.harness.single_node import SingleNode, alone, command
+from tests.cluster_simulation.harness.single_node import SingleNode, alone, command
 
 
 def test_node_responds_to_peers_between_apply_slices(monkeypatch: pytest.MonkeyPatch) -> None:

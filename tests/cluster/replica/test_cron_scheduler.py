@@ -15,10 +15,10 @@ from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.timers.cron_scheduling import awaiting_schedule
 from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Firing, Timer, next_fire_ms
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, decode_operation, encode_operation
-from tests.simulation.harness.cluster import WALL_MS, SimulatedCluster, simulate
-from tests.simulation.harness.node import SimulatedNode
-from tests.simulation.harness.single_node import SingleNode, alone
-from tests.simulation.test_random import EARLY
+from tests.cluster_simulation.harness.cluster import WALL_MS, SimulatedCluster, simulate
+from tests.cluster_simulation.harness.node import SimulatedNode
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.test_random import EARLY
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 from runstate_cluster.raft.clocks import LEASE_GRACE_S
 from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ import pytest
 from runstate_cluster.node import DiskExhausted
 from runstate_cluster.replica.disk_monitor import MIB, POLL_S, DiskThresholds, LocalDisk, NoDiskSpace, prepare_disk
 from runstate_statemachine.machine import Outcome
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
-from tests.simulation.harness.disk import Disk, SimulatedSpace
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
+from tests.cluster_simulation.harness.disk import Disk, SimulatedSpace
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from runstate_cluster.replica.divergence_check import HISTORY_ENTRIES, Divergenc
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
 
 ONE, OTHER = b"1" * 32, b"2" * 32
 

@@ -8,7 +8,7 @@ from runstate_cluster.node import DiskExhausted
 from runstate_cluster.runtime.interfaces import MemoryReading, Pressure
 from runstate_statemachine.schema.log_entry import encode_operation
 from tests.cluster.replica.test_disk_monitor import LOW, others, refuses, urgent
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
 
 SUBMIT, DELIVER, OPERATE = "tasks.submit", "tasks.admit", "spaces.create"
 

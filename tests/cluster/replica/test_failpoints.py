@@ -20,9 +20,9 @@ from runstate_cluster.replica.loop import COMMITTED, ITERATION
 from runstate_cluster.runtime.failpoints import ACTIONS
 from runstate_cluster.snapshotting.sender import CHUNK
 from runstate_statemachine.machine import Outcome
-from tests.simulation.harness.cluster import SimulatedCluster, attempt, simulate
-from tests.simulation.harness.node import SimulatedNode
-from tests.simulation.seeds import EARLY
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, attempt, simulate
+from tests.cluster_simulation.harness.node import SimulatedNode
+from tests.cluster_simulation.seeds import EARLY
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.interfaces import SystemClocks
 from runstate_cluster.runtime.metrics import Metrics
 from tests.cluster.raft.test_messages import EXAMPLES
-from tests.simulation.harness.single_node import SingleNode, alone
-from tests.simulation.harness.virtual_loop import VirtualLoop
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.virtual_loop import VirtualLoop
 
 
 class _Ended(Exception):

@@ -7,8 +7,8 @@ import pytest
 from runstate_cluster.node import Unavailable
 from runstate_cluster.replica.keep_alive import STALLED_TIMEOUTS
 from tests.cluster.replica.test_sync_policy import busy, give_up
-from tests.simulation.harness.cluster import ELECTION_TIMEOUT_MS, simulate
-from tests.simulation.harness.single_node import alone
+from tests.cluster_simulation.harness.cluster import ELECTION_TIMEOUT_MS, simulate
+from tests.cluster_simulation.harness.single_node import alone
 
 MIN_TIMEOUT_S = ELECTION_TIMEOUT_MS[0] / 1000
 MAX_TIMEOUT_S = ELECTION_TIMEOUT_MS[1] / 1000

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.harness.single_node import SingleNode, alone, command
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import SingleNode, alone, command
 
 
 def test_lease_time_resumes_from_the_last_entry_even_if_unapplied() -> None:

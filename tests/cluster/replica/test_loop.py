@@ -6,8 +6,8 @@ import pytest
 
 from runstate_cluster.raft.messages import AppendEntries, RequestVote
 from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.harness.single_node import SingleNode, alone, command
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import SingleNode, alone, command
 
 
 def test_ignores_input_after_close() -> None:

@@ -8,8 +8,8 @@ import pytest
 from runstate_cluster.raft.messages import AppendResponse, PreVote, PreVoteResponse, RequestVote
 from runstate_statemachine.membership.replacement import promote_operation
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation
-from tests.simulation.harness.cluster import ELECTION_TIMEOUT_MS, WALL_MS
-from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
+from tests.cluster_simulation.harness.cluster import ELECTION_TIMEOUT_MS, WALL_MS
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
 
 OLD, NEW = INCARNATIONS["n3"], 5003
 LONGEST_S = ELECTION_TIMEOUT_MS[1] / 1000

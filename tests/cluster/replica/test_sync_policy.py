@@ -28,8 +28,8 @@ from runstate_cluster.replica.sync_policy import BUSY_CALLERS
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_statemachine.machine import Outcome
 from tests.cluster.support.snapshot_offers import Offer
-from tests.simulation.harness.cluster import SimulatedCluster
-from tests.simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
 
 Calls = list["asyncio.Task[Outcome]"]
 

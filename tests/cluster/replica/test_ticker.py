@@ -5,8 +5,8 @@ from itertools import pairwise
 from typing import NoReturn
 
 from runstate_cluster.replica.ticker import Ticker
-from tests.simulation.harness.cluster import SimulatedClocks, SimulatedCluster, simulate
-from tests.simulation.harness.virtual_loop import NodeEnded, VirtualLoop
+from tests.cluster_simulation.harness.cluster import SimulatedClocks, SimulatedCluster, simulate
+from tests.cluster_simulation.harness.virtual_loop import NodeEnded, VirtualLoop
 
 
 def _end(reason: str, error: BaseException | None = None) -> NoReturn:

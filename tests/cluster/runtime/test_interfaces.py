@@ -19,9 +19,9 @@ from runstate_cluster.storage.lmdb_file import LmdbFile
 from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
 from runstate_cluster.transport.peers import PeerTransport
 from runstate_cluster.wal.log import Wal
-from tests.simulation.harness.disk import SimulatedWal
-from tests.simulation.harness.snapshots import SimulatedFile, SimulatedSnapshotStore, SimulatedThread
-from tests.simulation.harness.transport import SimulatedTransport
+from tests.cluster_simulation.harness.disk import SimulatedWal
+from tests.cluster_simulation.harness.snapshots import SimulatedFile, SimulatedSnapshotStore, SimulatedThread
+from tests.cluster_simulation.harness.transport import SimulatedTransport
 
 
 def _names(port: type) -> set[str]:

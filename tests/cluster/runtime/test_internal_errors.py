@@ -6,7 +6,7 @@ import pytest
 
 from runstate_cluster.node import Replica
 from runstate_cluster.runtime.log_throttle import WINDOW_S, InternalErrorLog
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
 
 
 def test_logs_each_error_location_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:

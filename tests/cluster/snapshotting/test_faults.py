@@ -20,10 +20,10 @@ from tests.cluster.support.loops import until
 from tests.cluster.support.snapshot_offers import Offer
 from tests.cluster.support.snapshots import same
 from tests.cluster.test_resources import begin, configs, write
-from tests.simulation.harness.cluster import SimulatedCluster, simulate
-from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone
-from tests.simulation.test_installs import Load, settle, trimmed
-from tests.simulation.test_random import EARLY
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, simulate
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, SingleNode, alone
+from tests.cluster_simulation.test_installs import Load, settle, trimmed
+from tests.cluster_simulation.test_random import EARLY
 
 pytestmark = pytest.mark.slow
 
@@ -230,7 +230,7 @@ def test_f14_freeze_does_not_copy_changed_records() -> None:
 
 
 def test_f14_slow_snapshot_does_not_delay_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.simulation.harness.node.JOB_TAKES_S", (2.0, 4.0))
+    monkeypatch.setattr("tests.cluster_simulation.harness.node.JOB_TAKES_S", (2.0, 4.0))
 
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

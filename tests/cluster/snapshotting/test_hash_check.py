@@ -13,8 +13,8 @@ from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.snapshotting.hash_check import MAX_CHECKPOINTS, HashCheck
 from runstate_statemachine.membership.genesis import CHECKPOINT
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
-from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.test_random import EARLY
+from tests.cluster_simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.cluster_simulation.test_random import EARLY
 
 ONE, OTHER, THIRD = b"1" * 16, b"2" * 16, b"3" * 16
 

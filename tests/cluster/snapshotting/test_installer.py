@@ -15,7 +15,7 @@ from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Machine
 from tests.cluster.support.snapshot_offers import Offer, run
 from tests.cluster.support.snapshots import same
-from tests.simulation.harness.single_node import SingleNode, alone, command
+from tests.cluster_simulation.harness.single_node import SingleNode, alone, command
 
 
 async def pass_by(node: SingleNode, turns: int = 20) -> None:

@@ -13,7 +13,7 @@ from runstate_cluster.snapshotting.sender import SnapshotSender
 from runstate_cluster.storage.snapshot_format import decode_meta
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
-from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, SingleNode, alone
 
 LIMITS = SnapshotSettings(
     every_s=0.1,

@@ -15,9 +15,9 @@ from runstate_statemachine.schema.log_entry import encode_entry
 from runstate_statemachine.store.snapshot import content_of
 from tests.cluster.snapshotting.test_installer import follow, pass_by
 from tests.cluster.support.snapshot_offers import Offer
-from tests.simulation.harness import single_node
-from tests.simulation.harness.single_node import SingleNode, alone
-from tests.simulation.harness.snapshots import SimulatedThread
+from tests.cluster_simulation.harness import single_node
+from tests.cluster_simulation.harness.single_node import SingleNode, alone
+from tests.cluster_simulation.harness.snapshots import SimulatedThread
 
 
 def writer(node: SingleNode) -> SnapshotWriter:

@@ -14,7 +14,7 @@ from runstate_cluster.storage.snapshot_format import SnapshotError
 from runstate_cluster.wal.log import Wal, WalError, WalIdentity
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry, encode_entry, genesis_entry
-from tests.simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
 from tests.small_disk import needs_root, small_disk
 
 pytestmark = [pytest.mark.slow, needs_root]

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 from runstate_cluster.raft.messages import Vote
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.state import RaftState
-from tests.simulation.harness.disk import Disk, SimulatedWal
-from tests.simulation.harness.single_node import INCARNATIONS, ScriptedTransport, command
+from tests.cluster_simulation.harness.disk import Disk, SimulatedWal
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, ScriptedTransport, command
 
 
 def make_engine(records=1, commit_index=1, applied_index=0, members=INCARNATIONS):

@@ -10,8 +10,8 @@ from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry, genesis_entry
 from runstate_statemachine.store.snapshot import ContentDigest, record_name
-from tests.simulation.harness.cluster import WALL_MS
-from tests.simulation.harness.single_node import INCARNATIONS, command
+from tests.cluster_simulation.harness.cluster import WALL_MS
+from tests.cluster_simulation.harness.single_node import INCARNATIONS, command
 
 
 class Offer:

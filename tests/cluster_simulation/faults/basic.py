@@ -13,8 +13,8 @@ import random
 from collections.abc import Callable
 from typing import TypeAlias
 
-from tests.simulation.harness.cluster import SimulatedCluster
-from tests.simulation.harness.node import SimulatedNode
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.node import SimulatedNode
 
 Kind: TypeAlias = Callable[[], object]
 

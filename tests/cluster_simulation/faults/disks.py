@@ -12,10 +12,10 @@ import json
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
-from tests.simulation.faults.basic import Faults, Kind
-from tests.simulation.harness.cluster import SimulatedCluster
-from tests.simulation.harness.disk import Disk
-from tests.simulation.harness.node import SimulatedNode
+from tests.cluster_simulation.faults.basic import Faults, Kind
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.disk import Disk
+from tests.cluster_simulation.harness.node import SimulatedNode
 
 COPIED_EVERY_S = 1.0
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from runstate_cluster.replica.inbox import RECEIVED
-from tests.simulation.faults.basic import Faults, Kind
+from tests.cluster_simulation.faults.basic import Faults, Kind
 
 WORDS = {"drop": "frame lost", "double": "frame doubled", "late": "frame late"}
 KINDS_AT_ONCE = 3  # several, because most frame types are rare

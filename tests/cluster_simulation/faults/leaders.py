@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 from typing import Any
 
-from tests.simulation.faults.basic import STILL_S, Faults, Kind
-from tests.simulation.harness.cluster import SimulatedCluster
-from tests.simulation.harness.virtual_loop import NodeEnded
+from tests.cluster_simulation.faults.basic import STILL_S, Faults, Kind
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.virtual_loop import NodeEnded
 
 UNSENT, ON_ONE, UNANSWERED = "unsent", "on one follower", "committed and unanswered"
 DIES = "leader dies, first entry {}"

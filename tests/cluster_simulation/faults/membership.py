@@ -12,10 +12,10 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from runstate_statemachine.core.cluster_record import MEMBERS_MAX
-from tests.simulation.faults.basic import Faults, Kind
-from tests.simulation.harness.cluster import SimulatedCluster
-from tests.simulation.harness.membership_history import Members
-from tests.simulation.workloads.operator import Operator
+from tests.cluster_simulation.faults.basic import Faults, Kind
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.membership_history import Members
+from tests.cluster_simulation.workloads.operator import Operator
 
 # The greater ID of a pair dials, so new IDs sort below, between and above the initial ones.
 NEW_IDS = ("a1", "a2", "n1b", "n2b", "n8", "z1", "z2")

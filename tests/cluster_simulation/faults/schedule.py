@@ -9,12 +9,20 @@ import asyncio
 import random
 
 from runstate_cluster.replica.disk_monitor import POLL_S
-from tests.simulation.faults.basic import ENDS, ClockFaults, DiskFaults, Faults, LinkFaults, ProcessFaults, awake
-from tests.simulation.faults.disks import Replacement
-from tests.simulation.faults.frames import FrameFaults
-from tests.simulation.faults.leaders import LeaderFaults
-from tests.simulation.faults.membership import MemberFaults
-from tests.simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.faults.basic import (
+    ENDS,
+    ClockFaults,
+    DiskFaults,
+    Faults,
+    LinkFaults,
+    ProcessFaults,
+    awake,
+)
+from tests.cluster_simulation.faults.disks import Replacement
+from tests.cluster_simulation.faults.frames import FrameFaults
+from tests.cluster_simulation.faults.leaders import LeaderFaults
+from tests.cluster_simulation.faults.membership import MemberFaults
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
 
 PAUSES_S = (0.003, 0.05, 0.2, 0.8, 2.0)
 ELASTIC_PACES = (1.0, 2.0, 4.0)  # factors for the pauses; a membership change needs a leader for a second or more

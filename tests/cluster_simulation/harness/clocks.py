@@ -1,6 +1,6 @@
 """The clocks of a simulated machine."""
 
-from tests.simulation.harness.virtual_loop import VirtualLoop
+from tests.cluster_simulation.harness.virtual_loop import VirtualLoop
 
 WALL_MS = 1_700_000_000_000
 

@@ -27,13 +27,13 @@ from runstate_statemachine.schema.log_entry import (
     genesis_entry,
 )
 from runstate_statemachine.store.snapshot import content_of
-from tests.simulation.harness.clocks import WALL_MS, SimulatedClocks
-from tests.simulation.harness.disk import Disk
-from tests.simulation.harness.history import History
-from tests.simulation.harness.membership_history import MemberHistory
-from tests.simulation.harness.network import Network
-from tests.simulation.harness.node import SimulatedNode
-from tests.simulation.harness.virtual_loop import VirtualLoop
+from tests.cluster_simulation.harness.clocks import WALL_MS, SimulatedClocks
+from tests.cluster_simulation.harness.disk import Disk
+from tests.cluster_simulation.harness.history import History
+from tests.cluster_simulation.harness.membership_history import MemberHistory
+from tests.cluster_simulation.harness.network import Network
+from tests.cluster_simulation.harness.node import SimulatedNode
+from tests.cluster_simulation.harness.virtual_loop import VirtualLoop
 
 __all__ = [
     "ELECTION_TIMEOUT_MS",

@@ -11,9 +11,9 @@ from typing import Any
 from runstate_cluster.bootstrap.genesis import _DISCOVERY_SECONDS, _adopt_genesis
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.runtime.interfaces import LogRecord, MemberList
-from tests.simulation.harness.disk import Disk
-from tests.simulation.harness.network import Network
-from tests.simulation.harness.transport import SimulatedTransport
+from tests.cluster_simulation.harness.disk import Disk
+from tests.cluster_simulation.harness.network import Network
+from tests.cluster_simulation.harness.transport import SimulatedTransport
 
 
 @dataclass

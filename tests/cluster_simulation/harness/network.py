@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, TypeVar
 from runstate_cluster.runtime.interfaces import Message
 
 if TYPE_CHECKING:
-    from tests.simulation.harness.transport import SimulatedTransport
+    from tests.cluster_simulation.harness.transport import SimulatedTransport
 
 T = TypeVar("T")
 

@@ -16,16 +16,16 @@ from runstate_cluster.replica.ticker import Ticker
 from runstate_cluster.runtime.fatal import SYNC_TIMEOUT_S, Fatal, guarded
 from runstate_cluster.storage.crash_recovery import SnapshotResources
 from runstate_cluster.wal.records import WalIdentity
-from tests.simulation.harness.clocks import SimulatedClocks
-from tests.simulation.harness.disk import Disk, SimulatedMemory, SimulatedSpace, SimulatedWal
-from tests.simulation.harness.joining import join
-from tests.simulation.harness.membership_history import check_append, check_recovered
-from tests.simulation.harness.snapshots import SimulatedSnapshotStore, SimulatedThread
-from tests.simulation.harness.transport import SimulatedBootHistory, SimulatedTransport
-from tests.simulation.harness.virtual_loop import NodeEnded, VirtualLoop
+from tests.cluster_simulation.harness.clocks import SimulatedClocks
+from tests.cluster_simulation.harness.disk import Disk, SimulatedMemory, SimulatedSpace, SimulatedWal
+from tests.cluster_simulation.harness.joining import join
+from tests.cluster_simulation.harness.membership_history import check_append, check_recovered
+from tests.cluster_simulation.harness.snapshots import SimulatedSnapshotStore, SimulatedThread
+from tests.cluster_simulation.harness.transport import SimulatedBootHistory, SimulatedTransport
+from tests.cluster_simulation.harness.virtual_loop import NodeEnded, VirtualLoop
 
 if TYPE_CHECKING:
-    from tests.simulation.harness.cluster import SimulatedCluster
+    from tests.cluster_simulation.harness.cluster import SimulatedCluster
 
 JOB_TAKES_S = (0.0005, 0.02)  # duration of a job on the snapshot thread
 KEEP_ALIVE_S = 0.02  # between calls of `Replica.keep_alive` in a long pass

@@ -12,7 +12,7 @@ from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import OPERATOR, Idempotency, encode_operation
-from tests.simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
 
 ACTOR = bytes(32)  # identifies the only API key
 OPERATION_MS = 10_000  # the same timeout as in the HTTP layer

@@ -32,10 +32,10 @@ from runstate_cluster.transport.handshake import PeerInfo
 from runstate_cluster.transport.rollback_detection import BootHistory
 from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_entry, encode_operation, genesis_entry
-from tests.simulation.harness.cluster import ELECTION_TIMEOUT_MS, WALL_MS, SimulatedClocks
-from tests.simulation.harness.disk import Disk, SimulatedMemory, SimulatedSpace, SimulatedWal
-from tests.simulation.harness.snapshots import SimulatedSnapshotStore, SimulatedThread
-from tests.simulation.harness.virtual_loop import NodeEnded, VirtualLoop
+from tests.cluster_simulation.harness.cluster import ELECTION_TIMEOUT_MS, WALL_MS, SimulatedClocks
+from tests.cluster_simulation.harness.disk import Disk, SimulatedMemory, SimulatedSpace, SimulatedWal
+from tests.cluster_simulation.harness.snapshots import SimulatedSnapshotStore, SimulatedThread
+from tests.cluster_simulation.harness.virtual_loop import NodeEnded, VirtualLoop
 
 T = TypeVar("T")
 F = TypeVar("F", bound=AnyFrame)

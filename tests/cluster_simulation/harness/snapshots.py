@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 from runstate_cluster.runtime.fatal import Fatal, guarded
 from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
 from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
-from tests.simulation.harness.disk import Disk
-from tests.simulation.harness.virtual_loop import NodeEnded
+from tests.cluster_simulation.harness.disk import Disk
+from tests.cluster_simulation.harness.virtual_loop import NodeEnded
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ from runstate_cluster.runtime.interfaces import MemberList, MemberListPort, Mess
 from runstate_cluster.transport.address_book import AddressBook
 from runstate_cluster.transport.handshake import PeerInfo
 from runstate_cluster.transport.rollback_detection import PROMISES, BootHistory
-from tests.simulation.harness.disk import Disk
-from tests.simulation.harness.network import Connection, Network
+from tests.cluster_simulation.harness.disk import Disk
+from tests.cluster_simulation.harness.network import Connection, Network
 
 
 class SimulatedTransport(Transport):  # type: ignore[misc]

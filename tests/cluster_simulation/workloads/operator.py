@@ -10,9 +10,9 @@ from typing import Any
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
-from tests.simulation.harness.cluster import SimulatedCluster
-from tests.simulation.harness.node import SimulatedNode
-from tests.simulation.harness.requester import OPERATION_MS
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.node import SimulatedNode
+from tests.cluster_simulation.harness.requester import OPERATION_MS
 
 REQUEST_S = 4.0
 CHANGE_S = 20.0  # the time allowed for a whole change in a healthy cluster

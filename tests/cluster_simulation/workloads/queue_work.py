@@ -17,7 +17,7 @@ from typing import Any
 from chaos.harness.events import all_events
 from runstate_statemachine.primitives.queues.records import TASK_EVENTS
 from runstate_statemachine.store.tables import Store
-from tests.simulation.harness.requester import Requester
+from tests.cluster_simulation.harness.requester import Requester
 
 UNITS = 2  # pool capacity; each task needs one unit
 LEASES_S = (1, 1, 2, 5)

@@ -15,9 +15,9 @@ from itertools import pairwise
 from typing import Any
 
 from runstate_statemachine.machine import Outcome
-from tests.simulation.harness.cluster import SimulatedCluster
-from tests.simulation.harness.requester import Requester
-from tests.simulation.workloads.queue_work import QueueWork
+from tests.cluster_simulation.harness.cluster import SimulatedCluster
+from tests.cluster_simulation.harness.requester import Requester
+from tests.cluster_simulation.workloads.queue_work import QueueWork
 
 KEYS = ("a", "b", "c")  # claim keys
 LEASES_S = (1, 1, 1, 2, 5)

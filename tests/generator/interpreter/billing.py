@@ -1,4 +1,4 @@
-"""Agents that spend under three caps and set no safety option, for `tests/simulator/billing.py`.
+"""Agents that spend under three caps and set no safety option, for `tests/sdk_simulation/billing.py`.
 
 Each reply that a handler has read is a line in the file "replies". `billing.js` of the TypeScript tests is its twin.
 """

@@ -1,4 +1,4 @@
-"""A booking agent with a sub-agent and hooks that undo both, for `tests/simulator/booking.py`.
+"""A booking agent with a sub-agent and hooks that undo both, for `tests/sdk_simulation/booking.py`.
 
 It reserves a seat in a synchronous step. In parallel, it then reserves a room in a step of the handler's kind, a table
 through a `once` function, and a car in the sub-agent. A reservation takes longer than a lease while the file "slow"
@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import runstate
-from runstate._operations.durable.engine.calls import run_blocking
+from runstate.durable.engine.calls import run_blocking
 from tests.generator.interpreter.modes import Tasks, Threads
 
 SLOW_SECONDS = 35

@@ -1,4 +1,4 @@
-"""Handlers whose customers share a thread pool, a task and a cache, for `tests/simulator/customers.py`.
+"""Handlers whose customers share a thread pool, a task and a cache, for `tests/sdk_simulation/customers.py`.
 
 They set no safety option. Every value names the customer for whom it was made. `customers.js` of the TypeScript tests
 is the twin of this module, and has only what JavaScript shares.

@@ -15,7 +15,7 @@ from threading import Thread
 import httpx2
 
 import runstate
-from runstate._operations.durable.engine.calls import run_blocking
+from runstate.durable.engine.calls import run_blocking
 from tests.generator.interpreter.nodes import JOB
 
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import runstate
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.job_context import JOB as ATTEMPT
+from runstate._core.work.job_context import JOB as ATTEMPT
+from runstate.durable.state.routines import ROUTINE
 from tests.generator.language.programs import mix
 
 JOB = ContextVar("generated_job")

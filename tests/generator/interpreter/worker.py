@@ -16,7 +16,7 @@ from pathlib import Path
 import runstate
 import runstate.llm
 from chaos.testbed.llm_provider.asides import SHOWN_TOOL, results
-from runstate._operations.durable.history.store import Store
+from runstate.durable.history.store import Store
 from tests.generator.interpreter.blocks import Block
 from tests.generator.interpreter.branches import Branches
 from tests.generator.interpreter.leads import Lead

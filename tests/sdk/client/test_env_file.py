@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.ports import HOST, PortBlock
-from runstate import ConfigError, Runstate, UnavailableError, _env_file, resolve_config
+from runstate import ConfigError, Runstate, UnavailableError, resolve_config
+from runstate.config import env_file
 
 NODES = ("http://127.0.0.1:8080", "http://127.0.0.1:8081")
 FILE = f"""RUNSTATE_API_KEY=rs_local=
@@ -23,7 +24,7 @@ def file(tmp_path, monkeypatch):
         monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
     path = Path(".runstate/env")
-    monkeypatch.setattr(_env_file, "PATH", path)
+    monkeypatch.setattr(env_file, "PATH", path)
     path.parent.mkdir()
     path.write_text(FILE)
     return path
@@ -42,7 +43,7 @@ def test_the_file_supplies_the_settings(file, content):
     file.write_bytes(content)
     config = resolve_config()
     assert (config.api_key, config.space_id, config.endpoints) == ("rs_local=", "spc_1", NODES)
-    assert "operator-secret" not in [*_env_file.read().values(), *os.environ.values()]
+    assert "operator-secret" not in [*env_file.read().values(), *os.environ.values()]
 
 
 def test_settings_that_agree_with_the_file_are_completed():

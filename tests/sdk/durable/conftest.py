@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from runstate._operations.deadlocks import reports, waits
-from runstate._operations.durable.engine import turns
-from runstate._operations.durable.other_jobs import pauses
-from runstate._runtime import clock
-from runstate.verbs.queues import attempt
+from runstate._core.runtime import clock
+from runstate._core.waits.deadlocks import reports, waits
+from runstate.durable.engine import turns
+from runstate.durable.other_jobs import pauses
+from runstate.queues.worker import attempt
 from tests.sdk.durable.scene import Agents, ReplayClock, Scene
-from tests.sdk.verbs.conftest import client as client
-from tests.sdk.verbs.conftest import name as name
+from tests.sdk.support.clients import client as client
+from tests.sdk.support.clients import name as name
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def replay_clock(monkeypatch):
     """Replace the clock by which a worker finds that a replay is stuck, or that a branch is idle."""
     made = ReplayClock()
     for module_name, module in sys.modules.copy().items():
-        if module_name.startswith("runstate._operations.durable.") and hasattr(module, "clock"):
+        if module_name.startswith("runstate.durable.") and hasattr(module, "clock"):
             monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
     stop = threading.Event()
     ticker = threading.Thread(target=made.tick, args=[stop])

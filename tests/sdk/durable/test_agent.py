@@ -9,10 +9,10 @@ import runstate
 import runstate.testing
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, NonRetryableError, TaskFailedError
-from runstate._operations.durable.history import store
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
+from runstate.durable.history import store
+from tests.sdk.durable.other_jobs.test_child_replay import cancelled_caller, own_timeout, race
 from tests.sdk.durable.scene import until, wait_for
-from tests.sdk.durable.test_child_replay import cancelled_caller, own_timeout, race
 from tests.sdk.support.workers import serving
 
 

@@ -7,8 +7,8 @@ from datetime import date
 import pytest
 
 from runstate import RetryLater, step
-from runstate._operations.durable.history.upcast import Origin
-from runstate._operations.durable.state.changed_arguments import ChangedArguments
+from runstate.durable.history.upcast import Origin
+from runstate.durable.state.changed_arguments import ChangedArguments
 from tests.sdk.durable.scene import until
 
 

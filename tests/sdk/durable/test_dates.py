@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from runstate import RetryLater, areceive, job_started_at, step
-from runstate._operations.durable.warnings import dates
+from runstate.durable.warnings import dates
+from tests.sdk.durable.model_calls.test_first_run import warned as warned
 from tests.sdk.durable.scene import wait_for
-from tests.sdk.durable.test_first_run import warned as warned
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving
 

@@ -12,9 +12,9 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NonRetryableError, TaskFailedError, step, testing
-from runstate._operations.durable.state import routines
-from runstate._runtime.loop import run_sync
-from runstate._runtime.timestamps import from_rfc3339
+from runstate._core.runtime.loop import run_sync
+from runstate._core.values.timestamps import from_rfc3339
+from runstate.durable.state import routines
 from tests.sdk.durable.scene import until, wait_for
 from tests.sdk.support.workers import serving
 

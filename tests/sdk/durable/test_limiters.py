@@ -8,7 +8,7 @@ import pytest
 
 import runstate
 from runstate import step
-from runstate._operations.durable.engine import overtaking
+from runstate.durable.engine import overtaking
 from tests.sdk.durable.scene import STUCK, define, until
 
 PAGES = [0, 1, 2, 3]

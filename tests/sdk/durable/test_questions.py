@@ -12,11 +12,11 @@ from pydantic import BaseModel
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NotFoundError, ValidationError, aask, areceive, step
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.attempt_end import Phase
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import run_sync
-from runstate.verbs import question_rows
+from runstate._core.runtime.loop import run_sync
+from runstate.durable.history.store import Store
+from runstate.durable.state.attempt_end import Phase
+from runstate.durable.state.routines import ROUTINE
+from runstate.queues.jobs import question_rows
 from tests.sdk.durable.scene import STUCK, define, until, wait_for
 from tests.sdk.durable.test_steps import finish, pause, start
 from tests.sdk.support.workers import serving

@@ -12,8 +12,8 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, acall_through, call_through, step
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime import reporting
+from runstate._core.runtime import reporting
+from runstate.durable.state.routines import ROUTINE
 from tests.sdk.durable.scene import define, until, wait_for
 from tests.sdk.durable.test_thread_pools import run_tool
 from tests.sdk.support.workers import serving

@@ -14,10 +14,10 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NonRetryableError, RetryLater, Runstate, TaskFailedError, step
-from runstate._operations.consuming import refusals
-from runstate._operations.durable.history import store
-from runstate._operations.job_context import JOB
-from runstate._session.session import Space
+from runstate._core.session.session import Space
+from runstate._core.work.job_context import JOB
+from runstate.durable.history import store
+from runstate.queues.worker import refusals
 from tests.sdk.durable.scene import PATIENT, until, wait_for
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options

@@ -8,8 +8,8 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, step, testing, use
-from runstate._operations.durable.engine import gate
-from tests.sdk.durable.old_histories import OldHistory
+from runstate.durable.engine import gate
+from tests.sdk.durable.history.old_histories import OldHistory
 from tests.sdk.durable.scene import define
 from tests.sdk.support.workers import serving
 

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, areceive, step
-from tests.sdk.durable.old_histories import OldHistory
+from tests.sdk.durable.history.old_histories import OldHistory
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")

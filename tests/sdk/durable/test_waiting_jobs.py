@@ -6,7 +6,7 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
-from runstate.verbs.queues import waiting_jobs
+from runstate.queues.jobs import waiting_jobs
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving
 

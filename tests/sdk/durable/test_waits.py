@@ -12,9 +12,9 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
-from runstate._operations.durable.engine import branches
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.routines import ROUTINE
+from runstate.durable.engine import branches
+from runstate.durable.history.store import Store
+from runstate.durable.state.routines import ROUTINE
 from tests.sdk.durable.scene import until
 from tests.sdk.durable.test_steps import finish, pause, start
 

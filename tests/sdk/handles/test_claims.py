@@ -24,8 +24,8 @@ from runstate import (
     UnavailableError,
     WaitTimeoutError,
 )
-from runstate._session import lease_renewer
-from runstate._session.lease_renewer import LeaseRenewer
+from runstate._core.session import lease_renewer
+from runstate._core.session.lease_renewer import LeaseRenewer
 from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options, space_of

@@ -10,8 +10,8 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import NotFoundError, Runstate
-from runstate._runtime.loop import run_sync
-from runstate.handles.diagnostics import fetch_run_details
+from runstate._core.runtime.loop import run_sync
+from runstate.runs.observing.diagnostics import fetch_run_details
 from runstate.testing import Server
 
 

@@ -201,7 +201,7 @@ def test_a_block_ends_when_its_delivery_is_lost(memory_server: Server, shared_sp
 def test_completion_during_an_outage_is_recorded_afterwards(
     monkeypatch: pytest.MonkeyPatch, shared_space: Space, blocking: Runstate
 ) -> None:
-    monkeypatch.setattr("runstate._session.lease_renewer.FINISH_PAUSES", (0.01, 0.01))
+    monkeypatch.setattr("runstate._core.session.lease_renewer.FINISH_PAUSES", (0.01, 0.01))
     ticket = blocking.scopes.create().mailbox("jobs").submit({}, key="k")
     run = ticket.status()["scopeId"]
     with (

@@ -222,7 +222,7 @@ def test_a_cancelled_acquire_leaves_no_slot(shared_space: Space, pool: str) -> N
 @pytest.fixture
 def short_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten long polls, so that waiters must poll again soon."""
-    monkeypatch.setattr("runstate._operations.acquire.WAIT_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("runstate.limits.acquire.WAIT_SECONDS_MAX", 0.05)
 
 
 @pytest.mark.usefixtures("short_requests")

@@ -11,8 +11,8 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import context, report_cost
-from tests.sdk.verbs.capacity.support import held, money, taken
-from tests.sdk.verbs.capacity.support import rs as rs
+from tests.sdk.limits.capacity.support import held, money, taken
+from tests.sdk.limits.capacity.support import rs as rs
 
 
 async def double(number):

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.sdk.verbs.capacity.support import rs as rs
+from tests.sdk.limits.capacity.support import rs as rs
 
 
 class Paginator:

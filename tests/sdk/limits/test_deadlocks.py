@@ -12,9 +12,9 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import DeadlockError, Runstate, TaskFailedError, TimeoutError
-from runstate._operations.deadlocks import reports, waits
-from runstate._runtime import awaiters
-from runstate._session.session import Space
+from runstate._core.runtime.frames import awaiters
+from runstate._core.session.session import Space
+from runstate._core.waits.deadlocks import reports, waits
 from tests.sdk.support.settings import in_a_run, options
 from tests.sdk.support.workers import serving
 

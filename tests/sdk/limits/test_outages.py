@@ -10,15 +10,15 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, LeaseLostError, Runstate, UnavailableError, step
-from runstate._operations.durable.state.routines import RUNNING
-from runstate._operations.job_context import confirm_attempt
-from runstate._runtime.frame_leases import inherited_leases
-from runstate._runtime.loop import private_loop, run_sync
-from runstate._session import lease_renewer, retry
-from runstate._session.cancellations import CancellationPoller
-from runstate._transport import endpoints
-from runstate._transport.http import HttpClient, NotSent
+from runstate._core.runtime.frames.frame_leases import inherited_leases
+from runstate._core.runtime.loop import private_loop, run_sync
+from runstate._core.session import lease_renewer, retry
+from runstate._core.session.cancellations import CancellationPoller
+from runstate._core.transport import endpoints
+from runstate._core.transport.http import HttpClient, NotSent
+from runstate._core.work.job_context import confirm_attempt
 from runstate.config import resolve_config
+from runstate.durable.state.routines import RUNNING
 from tests.sdk.durable.scene import Scene, until
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving

@@ -17,8 +17,8 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, LeaseLostError, TimeoutError, context, report_cost
-from tests.sdk.verbs.capacity.support import held, money, taken, until_released
-from tests.sdk.verbs.capacity.support import rs as rs
+from tests.sdk.limits.capacity.support import held, money, taken, until_released
+from tests.sdk.limits.capacity.support import rs as rs
 
 
 def costs():
@@ -299,7 +299,7 @@ def test_once_and_queue_reject_generators(rs):
 @pytest.mark.slow
 def test_stream_that_is_open_at_exit_is_charged_and_released(rs):
     program = "import pickle, sys; rs = pickle.load(sys.stdin.buffer); "
-    program += f"from runstate._runtime import loop; loop.EXIT_SECONDS = {HANG_SECONDS}; "
+    program += f"from runstate._core.runtime import loop; loop.EXIT_SECONDS = {HANG_SECONDS}; "
     program += "stream = rs.budget('x', reserve=1)(rs.slots('x', lambda: (yield)))(); next(stream)"
     done = subprocess.run(
         [sys.executable, "-c", program], input=pickle.dumps(rs), capture_output=True, check=True, timeout=HANG_SECONDS

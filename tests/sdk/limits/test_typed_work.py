@@ -1,4 +1,4 @@
-"""Tests for typed and large values through `once` and queues. tests/sdk/values covers the conversions themselves."""
+"""Tests for typed and large values through `once` and queues. tests/sdk/core/values covers the conversions."""
 
 import asyncio
 import pickle  # noqa: TID251  users hand jobs to other processes
@@ -13,7 +13,7 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, TaskFailedError, ask
-from runstate._values import payloads
+from runstate._core.values import payloads
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 

@@ -6,7 +6,8 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from chaos.testbed.llm_provider import Provider
-from runstate.llm import Meter, accounting
+from runstate.llm import Meter
+from runstate.llm.accounts import accounting
 from runstate.testing import server
 
 

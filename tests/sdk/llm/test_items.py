@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from runstate.keys import hash_args
-from runstate.llm.adapters.request_identity import EarlierRequests, identify
+from runstate._core.identity.keys import hash_args
+from runstate.llm.adapters.recording.request_identity import EarlierRequests, identify
 from runstate.llm.formats import items
 from runstate.llm.formats.embeddings import count_numbers
 from runstate.llm.formats.fields import object_at, parse

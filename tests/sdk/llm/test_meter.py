@@ -12,7 +12,8 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
-from runstate.llm import Meter, accounting, pauses
+from runstate.llm import Meter
+from runstate.llm.accounts import accounting, pauses
 from tests.sdk.support.proxy import Proxy
 
 CHAT = "/v1/chat/completions"

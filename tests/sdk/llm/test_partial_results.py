@@ -48,7 +48,7 @@ def ask(cluster, monkeypatch):
             "content"
         ]
 
-    monkeypatch.setattr("runstate._runtime.reporting._reported", set())
+    monkeypatch.setattr("runstate._core.runtime.reporting._reported", set())
     meter = Meter("llm", budgets={"per-customer": {"limit": "1", "by": "customer"}}, provider="openai")
     with meter.client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))) as http:
         with customer("acme"):

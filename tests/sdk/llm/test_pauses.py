@@ -6,8 +6,8 @@ import httpx2
 import pytest
 
 import runstate
-from runstate._runtime.loop import run_sync
-from runstate.llm import pauses
+from runstate._core.runtime.loop import run_sync
+from runstate.llm.accounts import pauses
 from runstate.llm.usage import Demand
 from tests.sdk.support.fixtures import cases
 

@@ -3,7 +3,8 @@
 import pytest
 
 from runstate import BudgetExceededError, ConfigError, ConflictError, TimeoutError
-from runstate.llm import Meter, stored_limits
+from runstate.llm import Meter
+from runstate.llm.accounts import stored_limits
 
 PRICES = {"small": {"input": 0, "output": 1000}, "large": {"input": 0, "output": 1000}}
 

@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from runstate._operations.streams.outbox import PartId
-from runstate._operations.streams.parts import Part
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.summaries import Summary
 from runstate.llm.readers import reader_for
+from runstate.streams.outbox import PartId
+from runstate.streams.parts import Part
 from tests.sdk.llm.test_conversations import encoded_events, with_one_value_replaced
 from tests.sdk.support.fixtures import cases
 

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 from chaos.harness.waiting import HANG_SECONDS
-from runstate._transport.http import HttpClient
+from runstate._core.transport.http import HttpClient
 from runstate.mcp import locks
 from tests.sdk.mcp.support import in_loop, serving, two_agents, until
 

@@ -1,4 +1,4 @@
-"""The worker of tests/sdk/durable/test_upgrade.py. Both releases run it. upgrade-worker.js is the TypeScript version.
+"""The worker of tests/sdk/durable/history/test_upgrade.py. Both releases run it. upgrade-worker.js is its twin.
 
 It prints a JSON line for each start of a handler, each key that a step sees, and each effect or paid call.
 """

@@ -10,8 +10,8 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, TaskFailedError
-from runstate._transport.retrying import Transport
-from runstate.verbs.queues import failed_jobs
+from runstate._core.transport.retrying import Transport
+from runstate.queues.jobs import failed_jobs
 from tests.sdk.support.workers import serving
 
 

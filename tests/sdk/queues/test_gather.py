@@ -13,10 +13,10 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ResultTooLargeError, Runstate, StoppedError, TaskFailedError, TimeoutError
-from runstate._operations import long_poll
-from runstate._transport.retrying import Transport
+from runstate._core.transport.retrying import Transport
+from runstate._core.waits import long_poll
+from runstate.queues.gather import gather_group
 from runstate.testing import Server
-from runstate.verbs.queues import gather_group
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving

@@ -9,9 +9,9 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, JobStatus, NotFoundError, RateLimitError, TaskFailedError, UnavailableError, context
-from runstate._session import cancellations
-from runstate._transport.retrying import Transport
-from runstate.keys import hash_args
+from runstate._core.identity.keys import hash_args
+from runstate._core.session import cancellations
+from runstate._core.transport.retrying import Transport
 from tests.sdk.support.workers import serving
 
 

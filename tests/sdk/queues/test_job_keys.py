@@ -10,8 +10,8 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NonRetryableError, RetryLater, TaskFailedError, use
-from runstate._transport.retrying import Transport
-from tests.sdk.durable.old_histories import OldHistory
+from runstate._core.transport.retrying import Transport
+from tests.sdk.durable.history.old_histories import OldHistory
 from tests.sdk.durable.scene import PATIENT, Scene
 from tests.sdk.support.workers import serving
 

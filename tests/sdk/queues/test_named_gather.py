@@ -7,7 +7,7 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import ConflictError, NonRetryableError, Runstate, StoppedError, TaskFailedError, TimeoutError
-from runstate.verbs.queues import gather_group, named_group
+from runstate.queues.gather import gather_group, named_group
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 

@@ -7,8 +7,8 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import Runstate
-from runstate._operations.consuming import consumer
-from runstate.verbs.queues.worker import _QueueConsumer
+from runstate.queues.worker import consumer
+from runstate.queues.worker.worker import _QueueConsumer
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 

@@ -8,7 +8,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, NonRetryableError, TaskFailedError, use
-from runstate._operations.durable.history.upcast import Origin
+from runstate.durable.history.upcast import Origin
 from tests.sdk.support.workers import serving
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, ValidationError, context, use
-from runstate.verbs.queues import schedules
+from runstate.queues import schedules
 from tests.sdk.support.workers import serving
 
 

@@ -10,7 +10,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, Job, NotFoundError, TaskFailedError, use
-from runstate._transport.retrying import Transport
+from runstate._core.transport.retrying import Transport
 from tests.sdk.support.workers import serving
 
 MISSING = "tsk_" + "f" * 20

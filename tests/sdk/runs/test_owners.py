@@ -17,7 +17,7 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, NonRetryableError, TaskFailedError, use
-from runstate._runtime import reporting
+from runstate._core.runtime import reporting
 from runstate.llm import Meter
 from tests.sdk.support.workers import serving
 
@@ -107,7 +107,7 @@ def test_a_thread_that_inherits_its_context_keeps_no_owner():
 import threading
 from concurrent.futures import ThreadPoolExecutor
 import runstate
-from runstate.verbs.runs import used_run
+from runstate.runs.run import used_run
 
 name = lambda: print(getattr(used_run(), "name", None))
 pool = ThreadPoolExecutor(1)

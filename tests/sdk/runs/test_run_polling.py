@@ -1,8 +1,8 @@
 """Tests for the background poll of a run's state."""
 
 from runstate import Runstate
-from runstate._runtime.loop import private_loop, run_sync
-from runstate.verbs import runs
+from runstate._core.runtime.loop import private_loop, run_sync
+from runstate.runs import run as runs
 
 
 def test_idle_poll_ends_without_reading_the_settings(monkeypatch):

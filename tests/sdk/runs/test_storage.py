@@ -10,10 +10,10 @@ import runstate
 import runstate.testing
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, NotFoundError, ResourceExhaustedError, context
-from runstate._operations.consuming import refusals
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
+from runstate.limits.once import decorator
 from runstate.llm import Meter
-from runstate.verbs.once import decorator
+from runstate.queues.worker import refusals
 from tests.sdk.support.workers import serving
 
 

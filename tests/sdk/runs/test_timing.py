@@ -15,8 +15,8 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, TimeoutError
+from runstate.runs import timing
 from runstate.testing import server
-from runstate.verbs import timing
 from tests.clients.program import ClientProgram
 from tests.sdk.support.settings import empty_space, options
 

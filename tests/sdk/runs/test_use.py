@@ -12,10 +12,10 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, context, use
-from runstate._runtime.loop import run_sync
-from runstate._session.session import Space
+from runstate._core.runtime.loop import run_sync
+from runstate._core.session.session import Space
 from runstate.llm import Meter
-from runstate.verbs import runs
+from runstate.runs import run as runs
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 

@@ -10,7 +10,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import eventually
 from runstate import RunEvent, RunState, Runstate, RunStatus, Waiting, WorkerStatus
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
 from runstate.testing import Server
 
 

@@ -6,8 +6,8 @@ import threading
 
 import httpx2
 
+from tests.sdk.durable.model_calls.test_model_calls import EVENTS, STREAMED, URL, World, stream_of
 from tests.sdk.durable.scene import define
-from tests.sdk.durable.test_model_calls import EVENTS, STREAMED, URL, World, stream_of
 
 CUT = httpx2.ReadError("the connection was cut")
 

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.sdk.streams.chat import Chat
-from tests.sdk.verbs.conftest import client as client
-from tests.sdk.verbs.conftest import name as name
+from tests.sdk.support.clients import client as client
+from tests.sdk.support.clients import name as name
 
 
 @pytest.fixture(params=["blocking", "async"])

@@ -14,15 +14,15 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, step
-from runstate._operations.streams import call_parts
-from runstate._operations.streams.choices import parse_choice
-from runstate._operations.streams.job_streams import JobStream
-from runstate._runtime.loop import run_sync
-from runstate.llm.adapters.streamed_call import StreamedCall
+from runstate._core.runtime.loop import run_sync
+from runstate.llm.adapters.recording.streamed_call import StreamedCall
+from runstate.streams import call_parts
+from runstate.streams.choices import parse_choice
+from runstate.streams.job_streams import JobStream
 from runstate.testing import server
 from tests.earlier_build import baseline_tree
+from tests.sdk.durable.model_calls.test_model_calls import REQUEST, STREAMED, URL, USAGE, stream_of
 from tests.sdk.durable.scene import define, wait_for
-from tests.sdk.durable.test_model_calls import REQUEST, STREAMED, URL, USAGE, stream_of
 from tests.sdk.streams.chat import CUT, Chat, page_of
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving

@@ -7,8 +7,8 @@ import pytest
 
 import runstate
 from runstate import ConfigError, CursorExpiredError, NotFoundError
-from runstate._operations.streams import subscriptions
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
+from runstate.streams import subscriptions
 from tests.sdk.durable.scene import define, until, wait_for
 from tests.sdk.streams.chat import page_of
 from tests.sdk.support.workers import serving

@@ -13,11 +13,11 @@ import runstate
 import runstate.testing
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError
-from runstate._operations.streams import subscriptions
-from runstate._runtime.loop import run_sync
-from runstate.verbs.streams import chat_formats, sse, sse_formats
-from runstate.verbs.streams.ai_sdk import AiSdkEncoder
-from runstate.verbs.streams.sse_formats import COMMENT
+from runstate._core.runtime.loop import run_sync
+from runstate.queues.jobs import sse
+from runstate.streams import chat_formats, sse_formats, subscriptions
+from runstate.streams.ai_sdk import AiSdkEncoder
+from runstate.streams.sse_formats import COMMENT
 from tests.api.support.durable_job import DurableJob
 from tests.sdk.support.fixtures import cases
 

@@ -12,10 +12,10 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RateLimitError, RetryLater, step
-from runstate._operations.streams import outbox
-from runstate._session.session import Space
+from runstate._core.session.session import Space
+from runstate.streams import outbox
+from tests.sdk.durable.model_calls.test_model_calls import REPLY
 from tests.sdk.durable.scene import define, until, wait_for
-from tests.sdk.durable.test_model_calls import REPLY
 from tests.sdk.streams.chat import CUT, page_of
 from tests.sdk.support.workers import serving
 

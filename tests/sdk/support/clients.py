@@ -1,14 +1,14 @@
-"""Clients for the tests of verbs."""
+"""Clients for the tests of the SDK's features."""
 
 from collections.abc import Iterator
 
 import pytest
 
 from runstate import Runstate
-from runstate._runtime import clock
-from runstate._runtime.loop import private_loop
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import private_loop
+from runstate.queues.worker.attempt import Attempt
 from runstate.testing import server
-from runstate.verbs.queues.attempt import Attempt
 from tests.sdk.support.settings import options
 
 

@@ -9,14 +9,14 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate.config import DEFAULT_ATTEMPT_SECONDS
 
 LONG_TIMERS = {
-    "runstate.llm.stored_limits.REFRESH_SECONDS": 3600,
-    "runstate.verbs.runs.POLL_INTERVAL_SECONDS": 3600,
-    "runstate._transport.retrying.FIRST_ATTEMPT_SECONDS": DEFAULT_ATTEMPT_SECONDS,
-    "runstate._transport.http.CONNECT_SECONDS": HANG_SECONDS,
-    "runstate._operations.acquire.OVERTIME_SECONDS": HANG_SECONDS,
-    "runstate._operations.acquire.LEAVE_SECONDS": HANG_SECONDS,
-    "runstate._operations.acquire.RETRY_TIMEOUT_SECONDS": DEFAULT_ATTEMPT_SECONDS,
-    "runstate._runtime.worker_loop.PATIENCE_SECONDS": HANG_SECONDS,
+    "runstate.llm.accounts.stored_limits.REFRESH_SECONDS": 3600,
+    "runstate.runs.run.POLL_INTERVAL_SECONDS": 3600,
+    "runstate._core.transport.retrying.FIRST_ATTEMPT_SECONDS": DEFAULT_ATTEMPT_SECONDS,
+    "runstate._core.transport.http.CONNECT_SECONDS": HANG_SECONDS,
+    "runstate.limits.acquire.OVERTIME_SECONDS": HANG_SECONDS,
+    "runstate.limits.acquire.LEAVE_SECONDS": HANG_SECONDS,
+    "runstate.limits.acquire.RETRY_TIMEOUT_SECONDS": DEFAULT_ATTEMPT_SECONDS,
+    "runstate._core.runtime.worker_loop.PATIENCE_SECONDS": HANG_SECONDS,
 }
 
 

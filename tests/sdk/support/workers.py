@@ -7,7 +7,7 @@ from typing import Any
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import Runstate
-from runstate.signals import Flag
+from runstate._core.runtime.signals import Flag
 
 
 @contextmanager

@@ -10,8 +10,8 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.export.exporter import export
 from runstate_api.cli.export.importer import Importer
 from runstate_cluster.backup.create import back_up_machine
-from tests.simulator.world.network import URL
-from tests.simulator.world.server import OPERATOR_KEY
+from tests.sdk_simulation.world.network import URL
+from tests.sdk_simulation.world.server import OPERATOR_KEY
 
 
 def move_space(server):

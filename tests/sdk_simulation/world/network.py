@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import aiohttp
 from multidict import CIMultiDict
 
-from tests.simulator.world.kernel import KERNEL
+from tests.sdk_simulation.world.kernel import KERNEL
 
 URL = "http://127.0.0.1:1"  # only a name, because nothing opens a socket
 SILENCE_SECONDS = 6  # at most, until a client notices that its connection is dead

@@ -12,10 +12,10 @@ from functools import partial
 from pathlib import Path
 
 from chaos.harness import node_sdk
-from tests.simulator.world.kernel import EPOCH, KERNEL
-from tests.simulator.world.network import Response
-from tests.simulator.world.waiting import POLL_RESOLUTION_SECONDS
-from tests.simulator.world.workers import Worker
+from tests.sdk_simulation.world.kernel import EPOCH, KERNEL
+from tests.sdk_simulation.world.network import Response
+from tests.sdk_simulation.world.waiting import POLL_RESOLUTION_SECONDS
+from tests.sdk_simulation.world.workers import Worker
 
 HOST = node_sdk.PACKAGE / "test" / "simulation" / "host.js"
 

@@ -16,8 +16,8 @@ import sys
 import threading
 import time
 
-from tests.simulator.world.kernel import EPOCH, KERNEL, Process
-from tests.simulator.world.waiting import Lock, Loop
+from tests.sdk_simulation.world.kernel import EPOCH, KERNEL, Process
+from tests.sdk_simulation.world.waiting import Lock, Loop
 
 _entropy = random.Random(0)
 

@@ -8,9 +8,9 @@ import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.simulator.world.kernel import KERNEL
+from tests.sdk_simulation.world.kernel import KERNEL
 
-OWNERS = "runstate.verbs.owners"
+OWNERS = "runstate.runs.owners"
 QUEUES = [kind for module in (queue, asyncio) for kind in (module.Queue, module.LifoQueue, module.PriorityQueue)]
 METHODS = [
     (ThreadPoolExecutor, "submit"),

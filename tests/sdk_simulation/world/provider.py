@@ -11,7 +11,7 @@ from chaos.testbed.llm_provider.behavior import Behavior
 from chaos.testbed.llm_provider.formats import FORMATS, embeddings, encode_event
 from chaos.testbed.llm_provider.replies import compose_reply
 from tests.generator.provider import EVENTS_WITH_TEXT, GatedProvider
-from tests.simulator.world.kernel import KERNEL
+from tests.sdk_simulation.world.kernel import KERNEL
 
 JSON = "application/json"
 EVENT_STREAM = "text/event-stream; charset=utf-8"

@@ -12,9 +12,9 @@ from chaos.harness.http import Reply
 from runstate_api.app import HttpServer
 from runstate_api.auth.credentials import Credentials
 from runstate_api.testing.replica import Clocks, MemoryReplica
-from tests.simulator.world.kernel import KERNEL, Process
-from tests.simulator.world.network import URL, Exchange, Response, Weather
-from tests.simulator.world.waiting import Loop
+from tests.sdk_simulation.world.kernel import KERNEL, Process
+from tests.sdk_simulation.world.network import URL, Exchange, Response, Weather
+from tests.sdk_simulation.world.waiting import Loop
 
 OPERATOR_KEY = "the key of the simulated operator"
 PERMISSIONS = ["work", "resource_config", "read", "admin"]

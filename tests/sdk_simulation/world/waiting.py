@@ -4,7 +4,7 @@ import asyncio
 import math
 from contextvars import Context
 
-from tests.simulator.world.kernel import KERNEL
+from tests.sdk_simulation.world.kernel import KERNEL
 
 POLL_RESOLUTION_SECONDS = 1e-3  # epoll rounds its timeout up to that
 

@@ -4,8 +4,8 @@ import asyncio
 import signal
 import threading
 
-from tests.simulator.scenarios import WORKLOADS
-from tests.simulator.world.kernel import KERNEL, Process
+from tests.sdk_simulation.scenarios import WORKLOADS
+from tests.sdk_simulation.world.kernel import KERNEL, Process
 
 INTERPRETERS = {name: f"tests.generator.interpreter.{name}" for name in ("worker", *WORKLOADS)}
 

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from runstate_api.cli.client.env_file import CA_FILE
 from runstate_api.cli.client.proxy import PROXY, ProxyChoice
 from runstate_api.cli.client.tls import tls_context
-lazy from runstate._proxy import Proxy
+lazy from runstate.config.forward_proxy import Proxy
 
 FAILURES = (OSError, UnicodeError, http.client.HTTPException)  # what a request on a connection can raise
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-lazy from runstate._proxy import Proxy, choose
+lazy from runstate.config.forward_proxy import Proxy, choose
 lazy from runstate.errors import ConfigError
 
 PROXY = "RUNSTATE_PROXY"

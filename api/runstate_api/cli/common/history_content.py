@@ -8,8 +8,8 @@ from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.common.listing import Row
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize
-lazy from runstate._operations.durable.history.content import read_contents
 lazy from runstate.config import resolve_payload_store
+lazy from runstate.durable.history.content import read_contents
 
 SHOWN_CHARACTERS = 5_000  # of one text; a summary is shorter
 

@@ -12,7 +12,7 @@ from runstate_api.cli.control.changes import configure_command, report
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.types import Commands
 from runstate_cluster.runtime.text_files import EncodingError, decode_text
-lazy from runstate._values import payloads
+lazy from runstate._core.values import payloads
 lazy from runstate.config import resolve_payload_store
 lazy from runstate.errors import RunstateError
 

@@ -9,8 +9,8 @@ from argparse import ArgumentTypeError
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
+lazy from runstate.config.units import parse_duration
 lazy from runstate.errors import ConfigError
-lazy from runstate.units import parse_duration
 
 _QUOTED = r"""(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""  # a name, which can itself be a timestamp
 _QUOTED_OR_TIME = re.compile(_QUOTED + r"|(?:(until|at) )?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)")

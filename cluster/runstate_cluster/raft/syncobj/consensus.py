@@ -1,8 +1,8 @@
 """The Raft decisions that PySyncObj makes, and the guards around them.
 
 Each public method translates an event into the library's message or tick, and returns what the library decided. Each
-guard names the library fault that it prevents. `tests/simulation/test_mutants.py` removes the guards one at a time and
-checks that a test then fails.
+guard names the library fault that it prevents. `tests/cluster_simulation/test_mutants.py` removes the guards one at a
+time and checks that a test then fails.
 """
 
 from collections.abc import Collection

@@ -20,6 +20,8 @@ from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
+from runstate._core.identity.stored_modules import STORED_MODULES
+
 _MAIN = ("__main__", "__mp_main__")
 _NAMESPACE_DEPTH = 3  # directories without __init__.py that an import may put before a module's name
 _STATE_DEPTH = 3
@@ -50,7 +52,7 @@ def define(function: Callable[..., Any]) -> Definition:
     named = inner if hasattr(inner, "__qualname__") else type(inner)
     if named is not inner:
         receivers.append(inner)
-    module, imports, directory = _locate(getattr(inner, "__globals__", None) or _globals(named))
+    module, imports, directory = _locate(getattr(inner, "__globals__", None) or _globals(named), named)
     classes = [full_name(each if isinstance(each, type) else type(each)) for each in receivers]
     name = " of ".join([f"{module}.{named.__qualname__}", *classes])
     code, changed = "", frozenset[object]()
@@ -73,7 +75,7 @@ def closure(function: Any) -> dict[str, Any]:
 
 def full_name(named: type | FunctionType) -> str:
     """Return the module and qualified name of a class or function, the same whether the module is run or imported."""
-    return f"{_locate(_globals(named))[0]}.{named.__qualname__}"
+    return f"{_locate(_globals(named), named)[0]}.{named.__qualname__}"
 
 
 def record_fields(value: Any) -> dict[str, Any] | None:
@@ -114,9 +116,11 @@ def _globals(named: Any) -> Mapping[str, Any]:
     return getattr(sys.modules.get(module), "__dict__", {"__name__": module})
 
 
-def _locate(namespace: Mapping[str, Any]) -> tuple[str, tuple[str, ...], str]:
-    """Return a module's name within its regular packages, its import names and its directory."""
+def _locate(namespace: Mapping[str, Any], named: Any) -> tuple[str, tuple[str, ...], str]:
+    """Return the name of the module of `named` within its regular packages, its import names and its directory."""
     name, file = str(namespace.get("__name__")), namespace.get("__file__")
+    if name.startswith("runstate.") and (stored := STORED_MODULES.get(named.__qualname__.partition(".")[0])):
+        return stored, (stored,), ""
     if not isinstance(file, str) or file.startswith("<"):  # a notebook, `python -c`, or a built-in module
         return name, (name,), ""
     if name in _MAIN:

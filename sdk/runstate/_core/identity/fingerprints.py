@@ -16,9 +16,9 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from runstate._runtime.definitions import Definition, full_name, record_fields
+from runstate._core.identity.definitions import Definition, full_name, record_fields
+from runstate._core.identity.keys import DICTS, cached_for_rows, canonical_json, from_numpy
 from runstate.errors import ConfigError
-from runstate.keys import DICTS, cached_for_rows, canonical_json, from_numpy
 
 _FORMAT = "py1"
 _KEY_CHARACTERS = 512

@@ -7,7 +7,7 @@ integer that a double cannot represent is written with all its digits.
 Python values that JSON lacks are written as `tag(...)`, such as `uuid("...")`. That is not valid JSON, so it cannot
 collide with a JSON argument. For arguments of any other type, the caller supplies the key.
 
-`runstate._runtime.fingerprints` distinguishes different calls that have the same key.
+`runstate._core.identity.fingerprints` distinguishes different calls that have the same key.
 """
 
 from __future__ import annotations

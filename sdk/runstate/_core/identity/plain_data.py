@@ -17,9 +17,9 @@ from functools import lru_cache, partial
 from types import CodeType, FunctionType, MappingProxyType, MethodType, SimpleNamespace
 from typing import Any
 
-from runstate._runtime.definitions import SCALARS, attributes, closure, full_name, record_fields, unwrap
+from runstate._core.identity.definitions import SCALARS, attributes, closure, full_name, record_fields, unwrap
+from runstate._core.identity.keys import canonical_json
 from runstate.errors import ConfigError
-from runstate.keys import canonical_json
 
 _SCALARS = (*SCALARS, bytearray, time, timedelta)
 _FUNCTIONS = (FunctionType, MethodType, partial)

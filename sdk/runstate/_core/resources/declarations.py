@@ -17,14 +17,14 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_current
-from runstate._operations.resource_settings import NOUNS, is_below_soft_limit, patch, reworded
-from runstate._runtime import money
-from runstate._runtime.reporting import report, report_once
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.resources.lookup import Resource, get_by_name, put_by_name, with_current
+from runstate._core.resources.resource_settings import NOUNS, is_below_soft_limit, patch, reworded
+from runstate._core.runtime.reporting import report, report_once
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import money
+from runstate.config.units import Duration, check_count, parse_duration
 from runstate.errors import AuthError, ConfigError, ConflictError, NotFoundError
-from runstate.units import Duration, check_count, parse_duration
 
 AGENT_ATTEMPTS = 10  # with the default backoff, they outlast an outage of at least four minutes
 LEASE_SECONDS = (5, 600)

@@ -12,8 +12,8 @@ from enum import Enum
 from typing import Any, TypedDict
 from uuid import UUID
 
-from runstate._session.session import Space
-from runstate._transport.encoding import quote_segment
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import quote_segment
 from runstate.errors import ConfigError, NotFoundError
 
 Resource = Mapping[str, Any]  # the server's JSON, with the ID, name and settings

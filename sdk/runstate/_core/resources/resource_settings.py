@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.consuming.deliveries import mailbox_id
-from runstate._operations.lookup import Resource, forget, put_by_name
-from runstate._runtime import money
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.lookup import Resource, forget, put_by_name
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import money
+from runstate._core.work.deliveries import mailbox_id
+from runstate.config.units import from_minor
 from runstate.errors import ConfigError, ConflictError, ValidationError
-from runstate.keys import check_name
-from runstate.units import from_minor
 
 NOUNS = {"allowances": "limit", "permits": "pool", "budgets": "budget", "mailboxes": "queue"}  # by URL segment
 

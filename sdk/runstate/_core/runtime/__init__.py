@@ -1,1 +1,1 @@
-"""Internal: the event loop, threads, clocks and call identity."""
+"""The private event loop, threads, signals and clocks."""

@@ -26,11 +26,11 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from runstate import _native
-from runstate._runtime import clock, frame_leases, reporting, worker_loop
-from runstate._runtime.wakeups import Inbox, Outbox
+from runstate._core.runtime import clock, native, reporting, worker_loop
+from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime.signals import call_in
+from runstate._core.runtime.wakeups import Inbox, Outbox
 from runstate.errors import UnavailableError
-from runstate.signals import call_in
 
 T = TypeVar("T")
 Call = Coroutine[Any, Any, T]
@@ -49,7 +49,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self._spare: SimpleQueue[Callable[[], None]] = SimpleQueue()  # for when no new thread can be started
-        _native.start_thread(self._serve_spare, "runstate-dns")
+        native.start_thread(self._serve_spare, "runstate-dns")
 
     def time(self) -> float:
         return clock.monotonic()
@@ -69,7 +69,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
             call_in(self, lambda: outcome.done() or settle())
 
         try:
-            _native.start_thread(run, "runstate-dns")
+            native.start_thread(run, "runstate-dns")
         except RuntimeError:
             self._spare.put(run)
         return outcome
@@ -91,19 +91,19 @@ class PrivateLoop:
         self._cancelled: set[asyncio.Task[Any]] = set()
         self._pauses: set[asyncio.Future[None]] = set()
         self._failure: Exception | None = None
-        self._stopped = _native.Latch()
-        started = _native.Latch()  # blocks other greenlets too, so that none starts a second loop
-        _native.start_thread(lambda: self._run(started), "runstate")
+        self._stopped = native.Latch()
+        started = native.Latch()  # blocks other greenlets too, so that none starts a second loop
+        native.start_thread(lambda: self._run(started), "runstate")
         started.wait()
         if self._failure is not None:
             raise self._failure
 
-    def _run(self, started: _native.Latch) -> None:
+    def _run(self, started: native.Latch) -> None:
         try:
             # Bypass the event loop policy: a loop implementation that the program installed may not be fork-safe.
             # Create the loop in this thread, because gevent ties its sockets to the thread that creates them.
             self.loop = _EventLoop()
-            self.thread_id = _native.thread_id()
+            self.thread_id = native.thread_id()
             self.inbox = Inbox(self.loop)
             self.outbox = Outbox(self.loop)
         except Exception as error:  # for example, no file descriptor is free
@@ -160,7 +160,7 @@ class PrivateLoop:
     def closed_error(self) -> UnavailableError:
         """Return the error of a cancelled call. At exit, a daemon thread first waits, so that it ends unaware of it."""
         if self.cancelled_at is not None and threading.current_thread().daemon:
-            _native.Latch().wait(max(0, self.cancelled_at + CUT_OFF_SECONDS - clock.monotonic()))
+            native.Latch().wait(max(0, self.cancelled_at + CUT_OFF_SECONDS - clock.monotonic()))
         error = UnavailableError("the client was closed during the call; the call may have been applied")
         error.outcome_unknown = True
         return error
@@ -198,7 +198,7 @@ def _log_failure(task: asyncio.Task[Any]) -> None:
         logger.warning("a background request failed: %s", error)
 
 
-_lock = _native.Lock()
+_lock = native.Lock()
 _instance: PrivateLoop | None = None
 _closers: list[Callable[[], Call[None]]] = []
 # Loops inherited through fork. Keep them referenced: closing one would alter the selector that the parent still uses.
@@ -236,7 +236,7 @@ def _shut_down() -> None:
 
 def _reset_after_fork() -> None:
     global _instance, _lock
-    _lock = _native.Lock()
+    _lock = native.Lock()
     _inherited.append(_instance)
     _instance = None
 
@@ -259,7 +259,7 @@ class _CrossThreadCall(Generic[T]):
     ) -> None:
         """`notify` wakes the caller. It runs on `caller_loop`, or on the private loop if the caller blocks."""
         self._private = private_loop()
-        if _native.thread_id() == self._private.thread_id:
+        if native.thread_id() == self._private.thread_id:
             _detach_or_close(call, shield)
             raise RuntimeError(
                 "cannot call the client from its background thread, such as in a signal callback, because the thread "
@@ -381,7 +381,7 @@ async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = Non
 
 def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, shield: bool = False) -> T:
     """Run a coroutine on the private loop, and block until it ends. The arguments are those of `run_async`."""
-    done = _native.new_latch()
+    done = native.new_latch()
     pending = _CrossThreadCall(call, undelivered, shield, done.open, None)
     try:
         pending.begin()

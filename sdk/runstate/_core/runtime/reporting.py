@@ -14,7 +14,7 @@ from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from types import TracebackType
 
-from runstate._runtime.checking import is_checking
+from runstate._core.runtime.checking import is_checking
 
 _CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose frames lead to a handler
 _LAYOUT = "\n\t"  # of a traceback

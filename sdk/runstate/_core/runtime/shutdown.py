@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Protocol
 
+from runstate._core.runtime.signals import Flag, Signal
 from runstate.errors import StoppedError
-from runstate.signals import Flag, Signal
 
 POLL_SECONDS = 0.1  # polling interval for events that support no callback
 STOP_SIGNALS = (signals.SIGTERM, signals.SIGINT)

@@ -14,8 +14,8 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from datetime import timedelta
 from typing import Any
 
-from runstate._native import new_latch
-from runstate.units import Duration, parse_duration
+from runstate._core.runtime.native import new_latch
+from runstate.config.units import Duration, parse_duration
 
 logger = logging.getLogger("runstate")
 

@@ -21,11 +21,12 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from runstate._native import greenlet_starter, start_thread, uses_gevent
-from runstate._runtime import clock, frame_leases
-from runstate._runtime.shutdown import raised_by_signal
-from runstate._runtime.threads import GreenletCallerLoop, wait_until_done
-from runstate.signals import Flag, call_in
+from runstate._core.runtime import clock
+from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime.native import greenlet_starter, start_thread, uses_gevent
+from runstate._core.runtime.shutdown import raised_by_signal
+from runstate._core.runtime.signals import Flag, call_in
+from runstate._core.runtime.threads import GreenletCallerLoop, wait_until_done
 
 
 def in_a_loop() -> bool:

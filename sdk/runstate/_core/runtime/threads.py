@@ -20,8 +20,8 @@ from concurrent.futures import Future
 from contextvars import Context, copy_context
 from typing import Any
 
-from runstate._native import Lock, greenlet_starter, new_latch, start_thread, uses_gevent
-from runstate.signals import call_in
+from runstate._core.runtime.native import Lock, greenlet_starter, new_latch, start_thread, uses_gevent
+from runstate._core.runtime.signals import call_in
 
 IDLE_SECONDS = 10.0  # after which a reused thread ends
 

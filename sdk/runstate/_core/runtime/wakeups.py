@@ -7,7 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from runstate.signals import call_in
+from runstate._core.runtime.signals import call_in
 
 Callback = Callable[[], object]
 

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
-from runstate import _native
-from runstate._runtime.reporting import report
+from runstate._core.runtime import native
+from runstate._core.runtime.reporting import report
 
 PATIENCE_SECONDS = 5.0  # for a call that usually takes one round trip
 
@@ -23,7 +23,7 @@ class WorkerLoop:
     """The event loop of one queue's consumer, or without a name that of `aserve`. Create it on that loop."""
 
     queue_name: str | None = None
-    thread_id: int = field(default_factory=_native.thread_id)
+    thread_id: int = field(default_factory=native.thread_id)
     warned: bool = False
 
 
@@ -69,6 +69,6 @@ def warn_if_blocking(what: str, instead: str) -> None:
 
 def _loop_of_thread() -> WorkerLoop | None:
     for loop in (WORKER_LOOP.get(), *_shared_loops):
-        if loop is not None and loop.thread_id == _native.thread_id():
+        if loop is not None and loop.thread_id == native.thread_id():
             return loop
     return None

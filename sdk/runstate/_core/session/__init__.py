@@ -1,1 +1,1 @@
-"""Internal: the state that the handles of one client share."""
+"""The state that one client's handles and verbs share: its connections, leases and retries."""

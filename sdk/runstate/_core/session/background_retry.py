@@ -14,12 +14,12 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any
 
-from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report
-from runstate._session.lease import spare_seconds
-from runstate._session.retry import retry
-from runstate._session.session import Space
-from runstate._transport.retrying import Reply
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.reporting import report
+from runstate._core.session.lease import spare_seconds
+from runstate._core.session.retry import retry
+from runstate._core.session.session import Space
+from runstate._core.transport.retrying import Reply
 from runstate.errors import RunstateError, UnavailableError, is_transient
 
 PAUSES = (1.0, 30.0)

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
-from runstate._session.retry import BUSY_CODES, BUSY_PAUSES, retry_busy
-from runstate._session.session import Space
-from runstate._transport.encoding import encode_json
+from runstate._core.session.retry import BUSY_CODES, BUSY_PAUSES, retry_busy
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import encode_json
 from runstate.codes import refusal
 
 BATCH_OPERATIONS = 256

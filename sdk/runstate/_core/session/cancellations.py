@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from runstate._runtime.loop import private_loop
-from runstate._session.lease import Lease
-from runstate._transport.retrying import Transport
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.lease import Lease
+from runstate._core.transport.retrying import Transport
 from runstate.errors import LeaseLostError, RunstateError, UnavailableError
 
 INTERVAL_SECONDS = 1.5

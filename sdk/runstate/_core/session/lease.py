@@ -17,9 +17,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from runstate._runtime import clock, frame_leases, timestamps
+from runstate._core.runtime import clock
+from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime.signals import Flag, Signal
+from runstate._core.values import timestamps
 from runstate.errors import LeaseLostError, RunstateError
-from runstate.signals import Flag, Signal
 
 VALID_SHARE = 0.95  # fraction of a lease during which the holder may rely on it
 ENDING_SHARE = 0.25  # fraction of a lease that its work needs in order to end; a healthy lease has more left

@@ -18,15 +18,15 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from runstate._runtime import clock
-from runstate._runtime.deadline_heap import DeadlineHeap
-from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report
-from runstate._session.cancellations import CancellationPoller
-from runstate._session.lease import LATE_RESULT_SECONDS, VALID_SHARE, Lease, Renewal
-from runstate._session.retry import retry
-from runstate._transport.encoding import drop_none
-from runstate._transport.retrying import Reply, Transport
+from runstate._core.runtime import clock
+from runstate._core.runtime.deadline_heap import DeadlineHeap
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.reporting import report
+from runstate._core.session.cancellations import CancellationPoller
+from runstate._core.session.lease import LATE_RESULT_SECONDS, VALID_SHARE, Lease, Renewal
+from runstate._core.session.retry import retry
+from runstate._core.transport.encoding import drop_none
+from runstate._core.transport.retrying import Reply, Transport
 from runstate.codes import refusal
 from runstate.errors import (
     InternalError,

@@ -8,8 +8,8 @@ import math
 import random
 from collections.abc import Awaitable, Callable
 
-from runstate._runtime.loop import private_loop
-from runstate._transport.http import SHED_CODE
+from runstate._core.runtime.loop import private_loop
+from runstate._core.transport.http import SHED_CODE
 from runstate.errors import RunstateError, is_transient
 
 BUSY_CODES = frozenset({"RATE_LIMITED", SHED_CODE, "CONCURRENCY_LIMITED", "BACKLOG_FULL"})

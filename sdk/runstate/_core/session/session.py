@@ -15,15 +15,14 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from runstate import _native
-from runstate._runtime import loop, tracing
-from runstate._runtime.checking import refuse_in_check
-from runstate._runtime.single_flight import SingleFlightCache
-from runstate._session.lease import grace_left_seconds
-from runstate._session.lease_renewer import LeaseRenewer
-from runstate._session.retry import BUSY_CODES, retry, retry_busy
-from runstate._transport.outage_clock import OutageClock
-from runstate._transport.retrying import Body, Reply, Transport
+from runstate._core.runtime import loop, native, tracing
+from runstate._core.runtime.checking import refuse_in_check
+from runstate._core.runtime.single_flight import SingleFlightCache
+from runstate._core.session.lease import grace_left_seconds
+from runstate._core.session.lease_renewer import LeaseRenewer
+from runstate._core.session.retry import BUSY_CODES, retry, retry_busy
+from runstate._core.transport.outage_clock import OutageClock
+from runstate._core.transport.retrying import Body, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import RunstateError, TimeoutError, UnavailableError
 
@@ -59,7 +58,7 @@ class Session:
         weakref.finalize(self, _on_collected, self._transports, self._all_leases).atexit = False
 
     def _reset(self) -> None:
-        self._lock = _native.Lock()
+        self._lock = native.Lock()
         self._config: Config | None = None
         self._transport: Transport | None = None
         self._leases: LeaseRenewer | None = None

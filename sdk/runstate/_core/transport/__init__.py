@@ -1,1 +1,1 @@
-"""Internal: HTTP, retries and failover."""
+"""HTTP, retries and failover."""

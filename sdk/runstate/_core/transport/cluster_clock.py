@@ -11,7 +11,7 @@ import time
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 
-from runstate._runtime import clock
+from runstate._core.runtime import clock
 
 DATE_PRECISION_SECONDS = 1.0
 DATE_LAG_SECONDS = 0.5  # a node caches its date, and the nodes' clocks differ slightly

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 
 from multidict import CIMultiDict
 
-from runstate._transport.http import SHED_CODE, HttpClient, NoResponse, NotSent, Response
-from runstate._transport.paths import may_be_rewritten
+from runstate._core.transport.http import SHED_CODE, HttpClient, NoResponse, NotSent, Response
+from runstate._core.transport.paths import may_be_rewritten
 
 GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
 GROUP_BYTES_MAX = 130_000  # a node that is short of memory still accepts a request of 128 KiB

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-from runstate._runtime.surrogates import encode_utf8
+from runstate._core.values.surrogates import encode_utf8
 from runstate.errors import ValidationError
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)

@@ -23,7 +23,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
-from runstate._transport.members import Members, origin
+from runstate._core.transport.members import Members, origin
 
 BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 2.0

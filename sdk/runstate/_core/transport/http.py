@@ -29,9 +29,9 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from runstate._proxy import Proxy
-from runstate._runtime import clock
-from runstate._transport.cluster_clock import ClusterClock
+from runstate._core.runtime import clock
+from runstate._core.transport.cluster_clock import ClusterClock
+from runstate.config.forward_proxy import Proxy
 
 SHED_CODE = "SERVICE_RATE_LIMITED"  # an overloaded node rejected the request without applying it
 CONNECT_SECONDS = 1.5

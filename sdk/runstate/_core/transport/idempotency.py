@@ -13,7 +13,7 @@ import secrets
 import time
 from collections import OrderedDict
 
-from runstate._runtime import clock
+from runstate._core.runtime import clock
 
 BATCH_KEYS = 256
 # Copies of a process restored from one VM snapshot share the session and the counter. The random suffix keeps them from

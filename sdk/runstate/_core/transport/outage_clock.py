@@ -6,8 +6,7 @@ outage once it exceeds `OUTAGE_SECONDS_MIN`.
 
 from __future__ import annotations
 
-from runstate import _native
-from runstate._runtime import clock
+from runstate._core.runtime import clock, native
 
 OUTAGE_SECONDS_MIN = 1.0  # a shorter wait is ordinary latency
 
@@ -20,7 +19,7 @@ class OutageClock:
         # The seconds of past outages, the stopwatch's reading, and since when it has run on. They are replaced
         # together, so that a request needs no lock.
         self._state: tuple[float, float, float | None] = (0.0, 0.0, None)
-        self._lock = _native.Lock()
+        self._lock = native.Lock()
         self._highest_seconds = 0.0
 
     def begin_wait(self) -> None:

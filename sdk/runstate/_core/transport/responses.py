@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from runstate._transport.http import Response
+from runstate._core.transport.http import Response
 from runstate.codes import map_error
 from runstate.errors import RunstateError
 

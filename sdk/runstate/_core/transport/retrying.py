@@ -28,19 +28,18 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from runstate import _proxy
-from runstate._runtime import clock
-from runstate._transport.coalescing import Coalescer
-from runstate._transport.encoding import encode_json
-from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
-from runstate._transport.idempotency import IdempotencyKeys
-from runstate._transport.outage_clock import OutageClock
-from runstate._transport.paths import require_ids
-from runstate._transport.responses import is_inconclusive, parse_body, response_error
-from runstate._transport.retry_plan import LAST_ATTEMPT_SECONDS, Failure, Limits, RetryPlan
-from runstate._transport.write_limit import WriteLimit, new_work_kind
-from runstate.config import Config
+from runstate._core.runtime import clock
+from runstate._core.transport.coalescing import Coalescer
+from runstate._core.transport.encoding import encode_json
+from runstate._core.transport.endpoints import Endpoint, Endpoints
+from runstate._core.transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
+from runstate._core.transport.idempotency import IdempotencyKeys
+from runstate._core.transport.outage_clock import OutageClock
+from runstate._core.transport.paths import require_ids
+from runstate._core.transport.responses import is_inconclusive, parse_body, response_error
+from runstate._core.transport.retry_plan import LAST_ATTEMPT_SECONDS, Failure, Limits, RetryPlan
+from runstate._core.transport.write_limit import WriteLimit, new_work_kind
+from runstate.config import Config, forward_proxy
 from runstate.errors import (
     ConfigError,
     RunstateError,
@@ -544,10 +543,10 @@ class _RetryLoop:
         return error
 
 
-def _choose_proxy(setting: str, proxies: dict[str, _proxy.Proxy], url: str) -> bool:
+def _choose_proxy(setting: str, proxies: dict[str, forward_proxy.Proxy], url: str) -> bool:
     """Add the proxy of a discovered node to `proxies`. Return False if the variable that names it is invalid."""
     try:
-        proxies.update(_proxy.choose(setting, [url]))
+        proxies.update(forward_proxy.choose(setting, [url]))
     except ConfigError as error:
         logger.warning("not using the discovered node at %s: %s", url, error)
         return False

@@ -18,10 +18,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from runstate._values import models, shapes, type_checking
-from runstate._values.scalars import is_scalar
-from runstate._values.shapes import ANY, Mismatch, Shape
-from runstate.keys import DICTS
+from runstate._core.identity.keys import DICTS
+from runstate._core.values import models, shapes, type_checking
+from runstate._core.values.scalars import is_scalar
+from runstate._core.values.shapes import ANY, Mismatch, Shape
 
 _SEQUENCES: dict[Any, type] = {
     **{kind: kind for kind in (list, set, frozenset, collections.deque)},

@@ -19,14 +19,14 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, Literal
 
-from runstate._values import tags
-from runstate._values.annotations import compile_annotation
-from runstate._values.comparison import Comparison, is_identical
-from runstate._values.dropped import find_dropped, report_dropped
-from runstate._values.encoding import LOADER, Encoder, serialize
-from runstate._values.models import is_model
-from runstate._values.shapes import ANY, Mismatch, Shape, resolve
-from runstate._values.signatures import MISSING, Site, function_name, input_annotation, result_annotation
+from runstate._core.values import tags
+from runstate._core.values.annotations import compile_annotation
+from runstate._core.values.comparison import Comparison, is_identical
+from runstate._core.values.dropped import find_dropped, report_dropped
+from runstate._core.values.encoding import LOADER, Encoder, serialize
+from runstate._core.values.models import is_model
+from runstate._core.values.shapes import ANY, Mismatch, Shape, resolve
+from runstate._core.values.signatures import MISSING, Site, function_name, input_annotation, result_annotation
 from runstate.errors import ConfigError, ValidationError
 
 _TOO_DEEP = "it contains itself or is nested too deeply. Remove the cycle or flatten it"

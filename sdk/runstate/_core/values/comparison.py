@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, time
 from typing import Any
 
-from runstate._runtime.surrogates import join_surrogates
-from runstate._values import models, shapes
-from runstate._values.models import field_values, generic_origin, is_model, is_secret, model_fields
-from runstate._values.scalars import format_scalar, is_scalar
-from runstate._values.shapes import ANY, Mismatch, Shape
-from runstate.keys import DICTS, from_numpy
+from runstate._core.identity.keys import DICTS, from_numpy
+from runstate._core.values import models, shapes
+from runstate._core.values.models import field_values, generic_origin, is_model, is_secret, model_fields
+from runstate._core.values.scalars import format_scalar, is_scalar
+from runstate._core.values.shapes import ANY, Mismatch, Shape
+from runstate._core.values.surrogates import join_surrogates
 
 _JSON = (type(None), bool, int, float, str, list, dict)
 PRIMITIVES = frozenset((type(None), bool, int, float, str))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from runstate._values.models import is_model
-from runstate.keys import DICTS
+from runstate._core.identity.keys import DICTS
+from runstate._core.values.models import is_model
 
 
 def without_defaults(value: Any) -> Any:

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from runstate import _native
-from runstate._runtime.reporting import report
-from runstate._values import models, shapes
-from runstate._values.comparison import COLLECTIONS
-from runstate._values.encoding import Encoder
+from runstate._core.runtime import native
+from runstate._core.runtime.reporting import report
+from runstate._core.values import models, shapes
+from runstate._core.values.comparison import COLLECTIONS
+from runstate._core.values.encoding import Encoder
 
 _REPORTS = 1000  # producers choose the names of fields, so the memory for them needs a limit
-_lock = _native.Lock()
+_lock = native.Lock()
 _reported: set[tuple[str, str]] = set()
 
 

@@ -14,14 +14,14 @@ from contextlib import suppress
 from fractions import Fraction
 from typing import Any
 
-from runstate._runtime.surrogates import encode_utf8
-from runstate._values import models
-from runstate._values.annotations import Namespace, compile_annotation
-from runstate._values.comparison import COLLECTIONS, PRIMITIVES, Comparison, SecretMismatch, is_identical
-from runstate._values.defaults import is_default
-from runstate._values.scalars import format_scalar, is_scalar
-from runstate._values.shapes import Loader, Mismatch, Model, Shape, key_text
-from runstate.keys import from_numpy, stored_fields
+from runstate._core.identity.keys import from_numpy, stored_fields
+from runstate._core.values import models
+from runstate._core.values.annotations import Namespace, compile_annotation
+from runstate._core.values.comparison import COLLECTIONS, PRIMITIVES, Comparison, SecretMismatch, is_identical
+from runstate._core.values.defaults import is_default
+from runstate._core.values.scalars import format_scalar, is_scalar
+from runstate._core.values.shapes import Loader, Mismatch, Model, Shape, key_text
+from runstate._core.values.surrogates import encode_utf8
 
 _ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 _SUPPORTED = "JSON types, dataclasses, pydantic models, dates and times, UUIDs, decimals, enums, paths, sets or bytes"

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from decimal import ROUND_CEILING, Context, Decimal
 from typing import Any
 
+from runstate.config.units import Amount, from_minor
 from runstate.errors import ConfigError
-from runstate.units import Amount, from_minor
 
 PLACES = 12
 

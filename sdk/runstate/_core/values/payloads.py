@@ -27,10 +27,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from runstate._runtime import clock
-from runstate._runtime.reporting import report
-from runstate._runtime.threads import run_in_thread
-from runstate._values.encoding import serialize
+from runstate._core.runtime import clock
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.signals import AnyOf, Flag, Signal
+from runstate._core.runtime.threads import run_in_thread
+from runstate._core.values.encoding import serialize
 from runstate.errors import (
     ConfigError,
     LeaseLostError,
@@ -40,7 +41,6 @@ from runstate.errors import (
     UnavailableError,
     ValidationError,
 )
-from runstate.signals import AnyOf, Flag, Signal
 
 T = TypeVar("T")
 Operation = Callable[[Any, str, dict[str, float]], T]  # takes the file system, its root and the options of a request

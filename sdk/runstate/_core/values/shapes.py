@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from runstate._values import models
-from runstate._values.scalars import parse_scalar
+from runstate._core.values import models
+from runstate._core.values.scalars import parse_scalar
 
 FACTORIES = (list, set, dict, int, float, str, Counter, deque)  # those of a `defaultdict` that can be restored
 

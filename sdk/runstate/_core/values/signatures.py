@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
-from runstate._runtime.definitions import closure
-from runstate._values.annotations import SIGNATURE_OPTIONS, Namespace, own_annotations
+from runstate._core.identity.definitions import closure
+from runstate._core.values.annotations import SIGNATURE_OPTIONS, Namespace, own_annotations
 from runstate.errors import ConfigError
 
 MISSING: Any = inspect.Signature.empty

@@ -29,12 +29,12 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from runstate._values import models
-from runstate._values.comparison import COLLECTIONS, in_order, is_identical
-from runstate._values.encoding import Encoder, member_order
-from runstate._values.scalars import parse_scalar
-from runstate._values.shapes import FACTORIES, Mismatch
-from runstate.keys import DICTS, from_numpy
+from runstate._core.identity.keys import DICTS, from_numpy
+from runstate._core.values import models
+from runstate._core.values.comparison import COLLECTIONS, in_order, is_identical
+from runstate._core.values.encoding import Encoder, member_order
+from runstate._core.values.scalars import parse_scalar
+from runstate._core.values.shapes import FACTORIES, Mismatch
 
 Node = dict[str, Any]
 

@@ -6,8 +6,8 @@ import re
 from datetime import date, datetime
 from typing import overload
 
+from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
-from runstate.units import Duration, parse_duration
 
 Moment = str | datetime
 

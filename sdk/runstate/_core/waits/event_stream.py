@@ -12,13 +12,13 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.job_context import until_attempt_ends
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.reporting import report
-from runstate._runtime.shutdown import Event, forward_event
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
-from runstate.signals import Flag
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.shutdown import Event, forward_event
+from runstate._core.runtime.signals import Flag
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.work.job_context import until_attempt_ends
 
 WAIT_SECONDS = 25  # default duration of a long poll
 WAIT_SECONDS_MAX = 30

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from runstate._operations.job_context import until_attempt_ends
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.work.job_context import until_attempt_ends
 
 LONG_POLL_SECONDS = 30.0  # the server's limit on a long poll
 EARLY_SECONDS = 0.5  # a long poll that returns this much too early came from a node that is shutting down

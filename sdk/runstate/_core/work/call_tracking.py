@@ -15,9 +15,9 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
-from runstate._runtime import clock
+from runstate._core.runtime import clock
+from runstate._core.runtime.signals import Signal
 from runstate.errors import LeaseLostError, StoppedError
-from runstate.signals import Signal
 
 _NOT_STARTED = "_runstate_not_started"
 _WRAPPER = "_runstate_wrapper"

@@ -12,12 +12,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol
 
-from runstate._operations import call_tracking
-from runstate._operations.job_context import JOB
-from runstate._runtime import money
-from runstate._runtime.checking import is_checking
+from runstate._core.runtime.checking import is_checking
+from runstate._core.values import money
+from runstate._core.work import call_tracking
+from runstate._core.work.job_context import JOB
+from runstate.config.units import Amount, check_count
 from runstate.errors import ConfigError
-from runstate.units import Amount, check_count
 
 logger = logging.getLogger("runstate")
 

@@ -7,10 +7,10 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
-from runstate._operations.call_tracking import call_variable
-from runstate._operations.consuming.verdicts import classify
-from runstate._runtime import tracing
-from runstate.signals import Signal
+from runstate._core.runtime import tracing
+from runstate._core.runtime.signals import Signal
+from runstate._core.work.call_tracking import call_variable
+from runstate._core.work.verdicts import classify
 
 
 @dataclass(frozen=True)

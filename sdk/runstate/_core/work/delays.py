@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
-from runstate.units import Duration, parse_duration
 
 DELAY_SECONDS_MAX = 365 * 86_400  # the cluster's limit
 

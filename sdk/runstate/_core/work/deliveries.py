@@ -16,21 +16,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate import _native
-from runstate._operations.background_retry import send_with_retries
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.verdicts import Verdict, classify
-from runstate._operations.job_context import State
-from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import user_frames
-from runstate._runtime.surrogates import encode_utf8
-from runstate._session.lease import Lease
-from runstate._session.lease_renewer import is_due
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
-from runstate._transport.retrying import Reply
+from runstate._core.runtime import native
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.reporting import user_frames
+from runstate._core.runtime.signals import Signal, wait_async
+from runstate._core.session.background_retry import send_with_retries
+from runstate._core.session.lease import Lease
+from runstate._core.session.lease_renewer import is_due
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.transport.retrying import Reply
+from runstate._core.values.surrogates import encode_utf8
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.job_context import State
+from runstate._core.work.verdicts import Verdict, classify
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
-from runstate.signals import Signal, wait_async
 
 WAIT_MS_MAX = 30_000  # the server's limit on a long poll
 ERROR_CHARACTERS = 4_096  # the cluster keeps the start of an error
@@ -84,7 +84,7 @@ class LeasedMessage:
         self.before_outcome: Callable[[], Awaitable[None]] | None = None
         self._key = key
         self._send_completion: SendCompletion | None = None
-        self._advancing = _native.Lock()
+        self._advancing = native.Lock()
         self._finishing = asyncio.Lock()
 
     def advance(self, state: State) -> State:

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._session.session import Space
+from runstate._core.session.session import Space
 from runstate.errors import RunstateError, UnavailableError
 
 Ending = Coroutine[Any, Any, None]

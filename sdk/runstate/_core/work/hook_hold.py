@@ -10,9 +10,9 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from runstate._operations.consuming.deliveries import LeasedMessage
-from runstate._runtime.loop import private_loop
-from runstate._transport.encoding import quote_segment
+from runstate._core.runtime.loop import private_loop
+from runstate._core.transport.encoding import quote_segment
+from runstate._core.work.deliveries import LeasedMessage
 from runstate.errors import RunstateError
 
 HOLD_MS = 30_000

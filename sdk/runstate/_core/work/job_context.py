@@ -13,14 +13,14 @@ from enum import Enum, IntEnum, auto
 from typing import Any, Protocol
 from weakref import WeakSet
 
-from runstate._operations.lease_guard import LeaseGuard
-from runstate._runtime import frame_leases
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.lease import Lease
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime.signals import Callback, Removal, Signal
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values.timestamps import from_rfc3339
+from runstate._core.work.lease_guard import LeaseGuard
 from runstate.errors import LeaseLostError, RunstateError, StoppedError
-from runstate.signals import Callback, Removal, Signal
 
 JOB: ContextVar[JobContext | None] = ContextVar("runstate_job", default=None)
 _IN_JOB_WAIT = ContextVar("runstate_in_job_wait", default=False)

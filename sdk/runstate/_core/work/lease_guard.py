@@ -15,8 +15,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from runstate._session.lease import Lease
-from runstate.signals import call_in
+from runstate._core.runtime.signals import call_in
+from runstate._core.session.lease import Lease
 
 
 class LeaseGuard:

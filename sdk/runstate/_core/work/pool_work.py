@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 
-from runstate._operations.job_context import JobContext, State
+from runstate._core.work.job_context import JobContext, State
 
 POOL_JOB: ContextVar[JobContext | None] = ContextVar("runstate_pool_job", default=None)
 

@@ -8,9 +8,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
-from runstate._operations.call_tracking import call_variable
-from runstate._runtime import frame_leases
-from runstate._session.lease import Lease
+from runstate._core.runtime.frames import frame_leases
+from runstate._core.session.lease import Lease
+from runstate._core.work.call_tracking import call_variable
 from runstate.errors import BudgetExceededError
 
 _OF_A_KEY = re.compile(r"budget [\\'\"].{1,600}?\][\\'\"]+ has [\d.]+ of ")  # the cluster's message, maybe escaped

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from runstate import errors
-from runstate._operations.call_tracking import never_started
-from runstate._operations.consuming.delays import RetryLater
-from runstate._transport.encoding import drop_none
+from runstate._core.transport.encoding import drop_none
+from runstate._core.work.call_tracking import never_started
+from runstate._core.work.delays import RetryLater
 
 _FINAL = "_final"  # the attribute with which `mark_final` marks an error
 _DIFFERENCES = ("input_differs", "options_differ")  # between a send and what its key or its queue has stored

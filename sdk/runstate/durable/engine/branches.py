@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from runstate._operations.durable.state.routines import Routine
-from runstate._runtime import clock
-from runstate._runtime.sync_bridge import in_a_loop
-from runstate.signals import Flag, Signal, call_in
+from runstate._core.runtime import clock
+from runstate._core.runtime.signals import Flag, Signal, call_in
+from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate.durable.state.routines import Routine
 
 # A branch may take this long between two calls, and then this many turns of the event loop. Time alone would not do,
 # because each nested task costs a few turns, which other jobs can make slow.

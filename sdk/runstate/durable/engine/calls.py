@@ -12,23 +12,23 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
-from runstate._operations.billing.charges import note_paused
-from runstate._operations.durable.engine import cut_off
-from runstate._operations.durable.engine.branches import IDLE_SECONDS, let_siblings_continue
-from runstate._operations.durable.engine.queue_slots import QUEUE_SLOTS
-from runstate._operations.durable.history.content import failure_text, shorten
-from runstate._operations.durable.history.exceptions import REDACTED
-from runstate._operations.durable.history.rules import STARTS, Kind, Record
-from runstate._operations.durable.state.line import Place
-from runstate._operations.durable.state.restarts import Restart
-from runstate._operations.durable.state.routines import Routine, current_runner
-from runstate._operations.durable.warnings.divergence import Made, Unmatched, digest
-from runstate._runtime import clock, worker_loop
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.reporting import report
-from runstate._runtime.sync_bridge import in_a_loop
+from runstate._core.runtime import clock, worker_loop
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_blocking
+from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate._core.work.charges import note_paused
+from runstate.durable.engine import cut_off
+from runstate.durable.engine.branches import IDLE_SECONDS, let_siblings_continue
+from runstate.durable.engine.queue_slots import QUEUE_SLOTS
+from runstate.durable.history.content import failure_text, shorten
+from runstate.durable.history.exceptions import REDACTED
+from runstate.durable.history.rules import STARTS, Kind, Record
+from runstate.durable.state.line import Place
+from runstate.durable.state.restarts import Restart
+from runstate.durable.state.routines import Routine, current_runner
+from runstate.durable.warnings.divergence import Made, Unmatched, digest
 from runstate.errors import RunstateError
-from runstate.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_blocking
 
 T = TypeVar("T")
 

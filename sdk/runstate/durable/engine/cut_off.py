@@ -6,9 +6,9 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from runstate._operations.durable.state.routines import Routine
-from runstate._runtime import joins
-from runstate._runtime.reporting import report, report_once
+from runstate._core.runtime.frames import joins
+from runstate._core.runtime.reporting import report, report_once
+from runstate.durable.state.routines import Routine
 
 
 def warn_of_calls(routine: Routine) -> None:

@@ -6,17 +6,17 @@ became a step's outcome at once, a framework could catch it, and the job would s
 
 from __future__ import annotations
 
-from runstate._operations.consuming.deliveries import format_error
-from runstate._operations.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
-from runstate._operations.durable.history import exceptions
-from runstate._operations.durable.history.content import shorten
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state import builds
-from runstate._operations.durable.state.identity import next_try, report_try
-from runstate._operations.durable.state.restarts import Restart
-from runstate._operations.durable.state.routines import Routine
-from runstate._operations.durable.warnings.divergence import describe
-from runstate._runtime.reporting import report
+from runstate._core.runtime.reporting import report
+from runstate._core.work.deliveries import format_error
+from runstate.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
+from runstate.durable.history import exceptions
+from runstate.durable.history.content import shorten
+from runstate.durable.history.rules import Record
+from runstate.durable.state import builds
+from runstate.durable.state.identity import next_try, report_try
+from runstate.durable.state.restarts import Restart
+from runstate.durable.state.routines import Routine
+from runstate.durable.warnings.divergence import describe
 from runstate.errors import DivergedError
 
 

@@ -13,17 +13,17 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.engine import branches, overtaking, passing_errors, turns
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.engine.queue_slots import QUEUE_SLOTS
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.state.restarts import LEFT_BEHIND, Restart
-from runstate._operations.durable.warnings.divergence import describe
-from runstate._operations.job_context import confirm_attempt
-from runstate._runtime.reporting import report, report_once
+from runstate._core.runtime.reporting import report, report_once
+from runstate._core.runtime.signals import AnyOf
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.job_context import confirm_attempt
+from runstate.durable.engine import branches, overtaking, passing_errors, turns
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.engine.queue_slots import QUEUE_SLOTS
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.state.restarts import LEFT_BEHIND, Restart
+from runstate.durable.warnings.divergence import describe
 from runstate.errors import RunstateError
-from runstate.signals import AnyOf
 
 T = TypeVar("T")
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.state.identity import next_try
-from runstate._operations.durable.state.routines import Execution, Routine
-from runstate._runtime.reporting import report
+from runstate._core.runtime.reporting import report
+from runstate._core.work.verdicts import classify
+from runstate.durable.state.identity import next_try
+from runstate.durable.state.routines import Execution, Routine
 from runstate.errors import DivergedError
 
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.builds import other_builds
-from runstate._operations.durable.warnings.divergence import CANCELLED_BEFORE, describe, explain
-from runstate._runtime.reporting import report
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.reporting import report
+from runstate._core.transport.encoding import drop_none
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import Record
+from runstate.durable.state.builds import other_builds
+from runstate.durable.warnings.divergence import CANCELLED_BEFORE, describe, explain
 from runstate.errors import RunstateError
 
 BRIEF_SECONDS = 1.0  # for which the order is kept if the history explains why it cannot be

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from runstate._operations.consuming.verdicts import causes_of, follows_failed_job
-from runstate._operations.durable.history.rules import HANDLER, Record
-from runstate._operations.durable.state.routines import Routine
-from runstate._operations.durable.warnings.divergence import ONE_PERMIT, repair_advice
+from runstate._core.work.verdicts import causes_of, follows_failed_job
+from runstate.durable.history.rules import HANDLER, Record
+from runstate.durable.state.routines import Routine
+from runstate.durable.warnings.divergence import ONE_PERMIT, repair_advice
 from runstate.errors import NonRetryableError
 
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from runstate._operations.call_tracking import setting
-from runstate.signals import Flag
+from runstate._core.runtime.signals import Flag
+from runstate._core.work.call_tracking import setting
 
 QUEUE_SLOTS: ContextVar[tuple[QueueSlot, ...]] = ContextVar("runstate_queue_slots", default=())  # around the caller
 

@@ -11,12 +11,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.restarts import LEFT_BEHIND, Restart
-from runstate._operations.durable.state.routines import ROUTINE, Execution
-from runstate._transport.encoding import drop_none
-from runstate._values import payloads
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import payloads
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import Record
+from runstate.durable.state.restarts import LEFT_BEHIND, Restart
+from runstate.durable.state.routines import ROUTINE, Execution
 from runstate.errors import RunstateError
 
 

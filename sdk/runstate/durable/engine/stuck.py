@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state import polls
-from runstate._operations.durable.state.builds import other_builds
-from runstate._operations.durable.state.restarts import Restart
-from runstate._operations.durable.warnings.divergence import (
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate._core.transport.encoding import drop_none
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import Record
+from runstate.durable.state import polls
+from runstate.durable.state.builds import other_builds
+from runstate.durable.state.restarts import Restart
+from runstate.durable.warnings.divergence import (
     BLOCKED_LOOP,
     CANCELLED_BEFORE,
     CHANGED_QUESTION,
@@ -16,9 +19,6 @@ from runstate._operations.durable.warnings.divergence import (
     describe,
     explain,
 )
-from runstate._runtime.reporting import report
-from runstate._runtime.sync_bridge import in_a_loop
-from runstate._transport.encoding import drop_none
 from runstate.errors import DivergedError, RunstateError
 
 NEEDS_OLD_CODE = (

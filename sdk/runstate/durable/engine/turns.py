@@ -6,16 +6,16 @@ import asyncio
 import math
 from typing import NoReturn
 
-from runstate._operations.consuming.delays import DELAY_SECONDS_MAX
-from runstate._operations.durable.engine import overtaking
-from runstate._operations.durable.engine.branches import IDLE_SECONDS
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.engine.stuck import end_stuck_replay
-from runstate._operations.durable.history.rules import STARTS, Record
-from runstate._operations.durable.warnings.divergence import describe
-from runstate._runtime import clock
+from runstate._core.runtime import clock
+from runstate._core.runtime.signals import AnyOf, Flag
+from runstate._core.work.delays import DELAY_SECONDS_MAX
+from runstate.durable.engine import overtaking
+from runstate.durable.engine.branches import IDLE_SECONDS
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.engine.stuck import end_stuck_replay
+from runstate.durable.history.rules import STARTS, Record
+from runstate.durable.warnings.divergence import describe
 from runstate.errors import DivergedError
-from runstate.signals import AnyOf, Flag
 
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting

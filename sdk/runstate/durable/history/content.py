@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from runstate._values import payloads
+from runstate._core.values import payloads
 from runstate.errors import ConfigError, RunstateError, UnavailableError
 
 RECORD_BYTES_MAX = 16 << 20  # after decompression

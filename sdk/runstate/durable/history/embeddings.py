@@ -6,7 +6,7 @@ a nested step or wait, and discarded once the step has succeeded. They are notes
 
 from __future__ import annotations
 
-from runstate._operations.durable.history.store import Fields, Store
+from runstate.durable.history.store import Fields, Store
 
 STEP_BYTES_MAX = 2 << 20
 

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from itertools import count, takewhile
 from typing import Any
 
-from runstate._operations.durable.history.homes import Homes
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.history.store import Store
-from runstate.keys import hash_args
+from runstate._core.identity.keys import hash_args
+from runstate.durable.history.homes import Homes
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.history.store import Store
 
 
 class Facts:

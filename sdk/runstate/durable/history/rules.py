@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from runstate._operations.durable.history.ties import Guesses, Traits, promote_closest
+from runstate.durable.history.ties import Guesses, Traits, promote_closest
 
 Kind = Literal["model", "step", "wait", "outcome", "note"]
 

@@ -20,23 +20,22 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from runstate import _native
-from runstate._operations.durable.history import upcast
-from runstate._operations.durable.history.rules import FORMAT, HANDLER, STARTS, History, Kind, Record
-from runstate._operations.job_context import JobContext
-from runstate._operations.streams.job_streams import JobStream
-from runstate._runtime import clock
-from runstate._runtime.loop import private_loop
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.lease_renewer import FINISH_PAUSES
-from runstate._session.retry import retry
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
-from runstate._values import payloads
-from runstate._values.encoding import serialize
+from runstate._core.identity.keys import NAME_CHARACTERS
+from runstate._core.runtime import clock, native
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.signals import Flag
+from runstate._core.session.lease_renewer import FINISH_PAUSES
+from runstate._core.session.retry import retry
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.values import payloads
+from runstate._core.values.encoding import serialize
+from runstate._core.values.timestamps import from_rfc3339
+from runstate._core.work.job_context import JobContext
+from runstate.durable.history import upcast
+from runstate.durable.history.rules import FORMAT, HANDLER, STARTS, History, Kind, Record
 from runstate.errors import InternalError, LeaseLostError, NonRetryableError, RunstateError, is_transient
-from runstate.keys import NAME_CHARACTERS
-from runstate.signals import Flag
+from runstate.streams.job_streams import JobStream
 
 RECORDS_MAX = 10_000  # these six are the cluster's limits
 BYTES_MAX = 16 << 20
@@ -108,7 +107,7 @@ class Store:
         build: str | None = None,
         read_only: bool = False,
     ) -> None:
-        self.lock = _native.Lock()
+        self.lock = native.Lock()
         self.id = ""
         self.history = History(build=build)
         self.origin = upcast.Origin()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Any
 
-from runstate._operations.durable.history.rules import FORMAT, HANDLER, STARTS, History, Record, Replay, timeouts_of
+from runstate.durable.history.rules import FORMAT, HANDLER, STARTS, History, Record, Replay, timeouts_of
 
 NEVER = 1_000_000  # exceeds the number of any record
 # Beyond either, the worker of a plain queue wrote no further notes on other jobs.

@@ -9,12 +9,12 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.durable.engine import stored_values
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.routines import JobWait
-from runstate._session.session import Space
+from runstate._core.session.session import Space
+from runstate.durable.engine import stored_values
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import Record
+from runstate.durable.history.store import Store
+from runstate.durable.state.routines import JobWait
 from runstate.errors import NonRetryableError, NotFoundError, RunstateError
 
 Task = Mapping[str, Any]  # as the HTTP API returns it

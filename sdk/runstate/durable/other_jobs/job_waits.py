@@ -8,19 +8,19 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequenc
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
-from runstate._operations.deadlocks.waits import Wait
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.state.attempt_end import TARGETS_MAX
-from runstate._operations.durable.state.routines import Execution, JobWait
-from runstate._operations.job_context import job_in
-from runstate._operations.pool_work import POOL_JOB
-from runstate._runtime import clock
-from runstate._runtime.reporting import report_once
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.session import Space
+from runstate._core.runtime import clock
+from runstate._core.runtime.reporting import report_once
+from runstate._core.runtime.signals import call_in
+from runstate._core.session.session import Space
+from runstate._core.values.timestamps import from_rfc3339
+from runstate._core.waits.deadlocks.waits import Wait
+from runstate._core.work.job_context import job_in
+from runstate._core.work.pool_work import POOL_JOB
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.state.attempt_end import TARGETS_MAX
+from runstate.durable.state.routines import Execution, JobWait
 from runstate.errors import RunstateError
-from runstate.signals import call_in
 
 T = TypeVar("T")
 

@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import takewhile
 
-from runstate._operations.durable.engine.branches import IDLE_TURNS
-from runstate._operations.durable.state.attempt_end import TARGETS_MAX, Phase
-from runstate._operations.durable.state.restarts import Restart
-from runstate._operations.durable.state.routines import OTHER_JOBS, Execution, JobWait, Routine
-from runstate._runtime import clock
-from runstate._runtime.reporting import report_once
+from runstate._core.runtime import clock
+from runstate._core.runtime.reporting import report_once
+from runstate.durable.engine.branches import IDLE_TURNS
+from runstate.durable.state.attempt_end import TARGETS_MAX, Phase
+from runstate.durable.state.restarts import Restart
+from runstate.durable.state.routines import OTHER_JOBS, Execution, JobWait, Routine
 from runstate.errors import RunstateError
 
 PAUSE_SECONDS_MAX = 86_400  # the job then reports its waits again, in case it has paused in a cycle

@@ -8,22 +8,22 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.engine import gate, passing_errors, turns
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history import exceptions
-from runstate._operations.durable.history.rules import Record, timeouts_of
-from runstate._operations.durable.other_jobs import children, job_waits
-from runstate._operations.durable.other_jobs.children import Child, Task, is_unfinished
-from runstate._operations.durable.state import polls
-from runstate._operations.durable.state.gaps import Contender
-from runstate._operations.durable.state.line import Place
-from runstate._operations.durable.state.recorded_results import has_succeeded
-from runstate._operations.durable.warnings.divergence import Made, describe
-from runstate._runtime import clock
-from runstate._runtime.reporting import report_once
+from runstate._core.runtime import clock
+from runstate._core.runtime.reporting import report_once
+from runstate._core.runtime.signals import AnyOf, Flag, call_in
+from runstate._core.work.verdicts import classify
+from runstate.durable.engine import gate, passing_errors, turns
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history import exceptions
+from runstate.durable.history.rules import Record, timeouts_of
+from runstate.durable.other_jobs import children, job_waits
+from runstate.durable.other_jobs.children import Child, Task, is_unfinished
+from runstate.durable.state import polls
+from runstate.durable.state.gaps import Contender
+from runstate.durable.state.line import Place
+from runstate.durable.state.recorded_results import has_succeeded
+from runstate.durable.warnings.divergence import Made, describe
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
-from runstate.signals import AnyOf, Flag, call_in
 
 
 class _AnsweredError(Exception):

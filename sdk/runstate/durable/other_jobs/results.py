@@ -5,12 +5,12 @@ from __future__ import annotations
 import threading
 from functools import partial
 
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.other_jobs.children import Child, Task
-from runstate._operations.durable.other_jobs.recorded_call import RecordedCall
-from runstate._operations.durable.state.routines import Routine
-from runstate._runtime import joins
-from runstate._runtime.reporting import report_once
+from runstate._core.runtime.frames import joins
+from runstate._core.runtime.reporting import report_once
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.other_jobs.children import Child, Task
+from runstate.durable.other_jobs.recorded_call import RecordedCall
+from runstate.durable.state.routines import Routine
 
 
 async def ending_of(routine: Routine, child: Child, seconds: float, *, blocking: bool) -> Task | None:

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from enum import IntEnum, auto
 from typing import Any, Literal
 
-from runstate import _native
-from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.restarts import LEFT_BEHIND, Restart
-from runstate.signals import Flag
+from runstate._core.runtime import native
+from runstate._core.runtime.signals import Flag
+from runstate._core.work.delays import DELAY_SECONDS_MAX, RetryLater
+from runstate.durable.history.rules import Record
+from runstate.durable.state.restarts import LEFT_BEHIND, Restart
 
 TARGETS_MAX = 256  # the cluster's limit for one postponement
 # The estimate of the cluster's time varies by a second, so a deadline that has just passed can seem to be ahead again.
@@ -93,7 +93,7 @@ class AttemptEnd:
         self.targets: Sequence[Target] | None = None
         self._may_restart = may_restart
         self._is_lost = is_lost
-        self._lock = _native.Lock()
+        self._lock = native.Lock()
         self._pauses: dict[Pause, None] = {}
         self._deadlines: dict[object, float] = {}
         self._awaited: Sequence[Target] = ()

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from runstate._operations.consuming.verdicts import Verdict
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.routines import Execution
+from runstate._core.work.verdicts import Verdict
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.history.store import Store
+from runstate.durable.state.routines import Execution
 from runstate.errors import DivergedError
 
 BUILDS_MAX = 8  # that the cluster takes

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from runstate._values.models import field_values
+from runstate._core.values.models import field_values
 from runstate.errors import NonRetryableError
 
 type Restored = dict[tuple[int, Any], object]  # what a routine's replay has written, by a part's ID and a key

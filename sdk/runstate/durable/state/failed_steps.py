@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from runstate._operations.consuming.verdicts import causes_of, classify
-from runstate._operations.durable.history.rules import HANDLER, Record
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.routines import Routine
+from runstate._core.work.verdicts import causes_of, classify
+from runstate.durable.history.rules import HANDLER, Record
+from runstate.durable.history.store import Store
+from runstate.durable.state.routines import Routine
 
 
 def find(store: Store) -> dict[Record, Record]:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from runstate._operations.durable.history.rules import Record, Replay
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.history.upcast import after_reopening
-from runstate.signals import Flag
+from runstate._core.runtime.signals import Flag
+from runstate.durable.history.rules import Record, Replay
+from runstate.durable.history.store import Store
+from runstate.durable.history.upcast import after_reopening
 
 
 @dataclass(eq=False)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.history.store import Store
-from runstate._runtime.timestamps import from_rfc3339
+from runstate._core.values.timestamps import from_rfc3339
+from runstate.durable.history.rules import Record
+from runstate.durable.history.store import Store
 from runstate.errors import RunstateError
 
 

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state import restarts, streaming
-from runstate._operations.durable.state.routines import Execution
-from runstate._operations.job_context import JobContext
-from runstate._runtime.reporting import report, report_once
-from runstate._transport.encoding import quote_segment
+from runstate._core.runtime.reporting import report, report_once
+from runstate._core.transport.encoding import quote_segment
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.job_context import JobContext
+from runstate.durable.history.store import Store
+from runstate.durable.state import restarts, streaming
+from runstate.durable.state.routines import Execution
 from runstate.errors import NotFoundError
 
 LATER_VERSION_SECONDS = 5.0  # for which a worker first postpones a job that it cannot run

@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass
 
-from runstate.signals import Flag
+from runstate._core.runtime.signals import Flag
 
 # Of the event loop after an outcome, in which its caller's code can react, also through a few nested tasks.
 REACTION_TURNS = 8

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.restarts import Restart
+from runstate.durable.history.rules import Record
+from runstate.durable.history.store import Store
+from runstate.durable.state.restarts import Restart
 from runstate.errors import RunstateError
 
 

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.verdicts import failed_job_ids
-from runstate._operations.durable.history.rules import Record, Replay, timeouts_of
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.gaps import Gaps
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.verdicts import failed_job_ids
+from runstate.durable.history.rules import Record, Replay, timeouts_of
+from runstate.durable.history.store import Store
+from runstate.durable.state.gaps import Gaps
 
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
 

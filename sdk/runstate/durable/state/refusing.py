@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from runstate._operations.consuming.verdicts import mark_final
-from runstate._operations.durable.state.routines import ROUTINE, Routine
+from runstate._core.work.verdicts import mark_final
+from runstate.durable.state.routines import ROUTINE, Routine
 from runstate.errors import ConfigError, NonRetryableError
 
 

@@ -5,10 +5,10 @@ The count is a note, because each delivery can go to another worker.
 
 from __future__ import annotations
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.history.store import Store
-from runstate._runtime.reporting import report
+from runstate._core.runtime.reporting import report
+from runstate._core.work.delays import RetryLater
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.history.store import Store
 from runstate.errors import RunstateError
 
 # Before each consecutive restart that has added nothing to the history. A correct job needs only the first few.

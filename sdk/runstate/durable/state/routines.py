@@ -13,28 +13,28 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 from weakref import WeakSet
 
-from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
-from runstate._operations.call_tracking import call_variable, setting
-from runstate._operations.consuming.hook_hold import HOLD_SECONDS_MAX
-from runstate._operations.deadlocks.waits import Wait
-from runstate._operations.durable.history.embeddings import Embeddings
-from runstate._operations.durable.history.facts import Facts
-from runstate._operations.durable.history.rules import HANDLER, Record, Replay
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.attempt_end import AttemptEnd, Pause
-from runstate._operations.durable.state.changed_arguments import Restored
-from runstate._operations.durable.state.give_ups import GiveUps
-from runstate._operations.durable.state.line import Line
-from runstate._operations.durable.state.recorded_results import RecordedResults
-from runstate._operations.durable.warnings.dates import DateWatch
-from runstate._operations.durable.warnings.divergence import Unmatched
-from runstate._operations.durable.warnings.tools import ToolWatch, explain_tools
-from runstate._operations.job_context import JobContext
-from runstate._operations.pool_work import POOL_JOB
-from runstate._operations.streams.choices import Choice
-from runstate._runtime import clock
+from runstate._core.runtime import clock
+from runstate._core.runtime.signals import Flag, Signal, call_in
+from runstate._core.waits.deadlocks.waits import Wait
+from runstate._core.work.call_tracking import call_variable, setting
+from runstate._core.work.hook_hold import HOLD_SECONDS_MAX
+from runstate._core.work.job_context import JobContext
+from runstate._core.work.pool_work import POOL_JOB
+from runstate._core.work.refusals import ROUTINE_REFUSALS, Refusals
+from runstate.durable.history.embeddings import Embeddings
+from runstate.durable.history.facts import Facts
+from runstate.durable.history.rules import HANDLER, Record, Replay
+from runstate.durable.history.store import Store
+from runstate.durable.state.attempt_end import AttemptEnd, Pause
+from runstate.durable.state.changed_arguments import Restored
+from runstate.durable.state.give_ups import GiveUps
+from runstate.durable.state.line import Line
+from runstate.durable.state.recorded_results import RecordedResults
+from runstate.durable.warnings.dates import DateWatch
+from runstate.durable.warnings.divergence import Unmatched
+from runstate.durable.warnings.tools import ToolWatch, explain_tools
 from runstate.errors import NonRetryableError
-from runstate.signals import Flag, Signal, call_in
+from runstate.streams.choices import Choice
 
 CheckMode = Literal["history", "result"]
 # How the function of a routine has ended by itself. A step has "failed" once no further try follows its error.

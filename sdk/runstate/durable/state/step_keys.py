@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.routines import Routine
-from runstate.keys import hash_args
+from runstate._core.identity.keys import hash_args
+from runstate.durable.history.rules import Record
+from runstate.durable.state.routines import Routine
 
 PREFIX_CHARACTERS = 22  # which leaves seven digits for the number
 

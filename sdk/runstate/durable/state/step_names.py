@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.durable.state.routines import RUNNING, Execution
+from runstate.durable.state.routines import RUNNING, Execution
 
 NAMES_MAX = 10_000  # a program may compute the names of its steps
 

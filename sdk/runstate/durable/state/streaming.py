@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.state.routines import Execution
-from runstate._operations.streams.choices import Choice
-from runstate._operations.streams.job_streams import JobStream, hash_text
-from runstate._operations.streams.outbox import Outbox
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.state.routines import Execution
+from runstate.streams.choices import Choice
+from runstate.streams.job_streams import JobStream, hash_text
+from runstate.streams.outbox import Outbox
 
 
 async def attach(execution: Execution, choice: Choice) -> None:

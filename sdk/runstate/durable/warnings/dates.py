@@ -10,7 +10,7 @@ import re
 from datetime import UTC, date, datetime
 from functools import lru_cache
 
-from runstate._operations.durable.history.store import Store
+from runstate.durable.history.store import Store
 
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _RESULT_FIELDS = ("value", "error", "summary", "content", "task")  # of the records' bodies

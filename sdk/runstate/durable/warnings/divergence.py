@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from runstate._operations.durable.history.rules import Record
-from runstate.keys import hash_args
+from runstate._core.identity.keys import hash_args
+from runstate.durable.history.rules import Record
 
 ALL_MESSAGES = "messages"  # the part that is named only if no other has changed
 PARTS_NAMED = 3

@@ -5,8 +5,8 @@ That is the only sign of a call that no hook can see, such as one in a subproces
 
 from __future__ import annotations
 
-from runstate._operations.durable.history.store import Store
-from runstate._runtime.reporting import report
+from runstate._core.runtime.reporting import report
+from runstate.durable.history.store import Store
 
 IDLE_METERS: set[str] = set()  # the labels of those that instrument this process, until any meter sees a call
 

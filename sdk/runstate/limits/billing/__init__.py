@@ -1,1 +1,1 @@
-"""Reserve money and other resources for a call, and charge what it used."""
+"""The `budget` verb, and the holds that reserve money, quota units and pool slots together."""

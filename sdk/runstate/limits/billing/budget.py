@@ -1,6 +1,6 @@
 """The `budget` verb: reserve money before each call or block, and charge its cost afterwards.
 
-`runstate._operations.billing.charges` decides the amount to charge.
+`runstate._core.work.charges` decides the amount to charge.
 """
 
 from __future__ import annotations
@@ -9,29 +9,29 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, get_args, overload
 
-from runstate._operations.billing.budgets import Charge, expiry_fields, reserve
-from runstate._operations.billing.charges import Bill
-from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_stage, record_hold, short_name
-from runstate._operations.billing.refusals import note_refusal
-from runstate._operations.billing.settings import BudgetPer
-from runstate._operations.billing.spending import note_declared
-from runstate._operations.call_tracking import CallTracker
-from runstate._operations.job_context import raise_if_attempt_ended
-from runstate._runtime import money
-from runstate._session.lease import Lease
-from runstate._session.session import Space
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.declarations import Declaration
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.values import money
+from runstate._core.work.call_tracking import CallTracker
+from runstate._core.work.charges import Bill
+from runstate._core.work.context import RunContext
+from runstate._core.work.job_context import raise_if_attempt_ended
+from runstate._core.work.refusals import note_refusal
+from runstate.config.units import Amount, Duration, parse_duration
 from runstate.errors import BudgetExceededError, ConfigError, ConflictError
-from runstate.keys import check_name
-from runstate.units import Amount, Duration, parse_duration
-from runstate.verbs.budget_settings import declared_budget_settings
-from runstate.verbs.calls.blocks import BlockVerb, PerCall
-from runstate.verbs.calls.hooks import BillingHooks, CallHooks, StackableHooks
-from runstate.verbs.calls.stacks import Layer
-from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import Declaration
-from runstate.verbs.owners import check_budgets, check_run
-from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.wrapper import F, check_callable, wrap_function
+from runstate.limits.billing.budget_settings import declared_budget_settings
+from runstate.limits.billing.budgets import Charge, expiry_fields, reserve
+from runstate.limits.billing.holds import HeldCharge, Hold, acquire_hold, hold_stage, record_hold, short_name
+from runstate.limits.billing.settings import BudgetPer
+from runstate.limits.calls.blocks import BlockVerb, PerCall
+from runstate.limits.calls.hooks import BillingHooks, CallHooks, StackableHooks
+from runstate.limits.calls.stacks import Layer
+from runstate.limits.calls.wrapper import F, check_callable, wrap_function
+from runstate.runs.owners import check_budgets, check_run
+from runstate.runs.run import Run, Verbs
+from runstate.runs.spending import note_declared
 
 Reserve = Amount | Callable[..., Amount]
 OnExpiry = Literal["release", "charge"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.billing.settings import BudgetPer, budget_settings
-from runstate._transport.encoding import drop_none
+from runstate._core.transport.encoding import drop_none
+from runstate.config.units import Amount
 from runstate.errors import ConfigError
-from runstate.units import Amount
+from runstate.limits.billing.settings import BudgetPer, budget_settings
 
 OPTIONS = ("limit", "per", "by", "warn_at", "currency", "scale")
 

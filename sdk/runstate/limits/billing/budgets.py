@@ -16,14 +16,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.background_retry import create_or_undo, send_charge, send_with_retries
-from runstate._operations.endings import send_end
-from runstate._operations.job_context import job_in
-from runstate._operations.lookup import forget, get_by_name
-from runstate._runtime import clock, money
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
-from runstate._transport.retrying import Reply
+from runstate._core.resources.lookup import forget, get_by_name
+from runstate._core.runtime import clock
+from runstate._core.session.background_retry import create_or_undo, send_charge, send_with_retries
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.transport.retrying import Reply
+from runstate._core.values import money
+from runstate._core.work.endings import send_end
+from runstate._core.work.job_context import job_in
 from runstate.errors import ConflictError, NotFoundError
 
 SETTLE_SECONDS = 3600.0  # an unsettled reservation expires after this time

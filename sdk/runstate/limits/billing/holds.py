@@ -12,17 +12,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
-from runstate._operations.background_retry import end_in_time, send_charge
-from runstate._operations.billing.budgets import Budget, Charge, transient_field
-from runstate._operations.endings import send_end
-from runstate._operations.job_context import outage_grace, waiter_fields
-from runstate._operations.lookup import get_by_name
-from runstate._runtime import clock, money
-from runstate._runtime.loop import private_loop
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.resources.lookup import get_by_name
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.background_retry import end_in_time, send_charge
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import money
+from runstate._core.work.endings import send_end
+from runstate._core.work.job_context import outage_grace, waiter_fields
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
+from runstate.limits.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
+from runstate.limits.billing.budgets import Budget, Charge, transient_field
 
 LEASE_SECONDS: int | None = None  # no option chooses one, so holds have the default and can be stretched
 POSTPONE_SECONDS = 0.05  # how long a settlement waits for a request that may never come

@@ -7,9 +7,9 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from runstate._runtime import money
+from runstate._core.values import money
+from runstate.config.units import Amount, check_count, to_minor
 from runstate.errors import ConfigError, ConflictError
-from runstate.units import Amount, check_count, to_minor
 
 BudgetPeriod = Literal["day", "week", "month", "never"]
 BudgetPer = Literal[BudgetPeriod, "run"]

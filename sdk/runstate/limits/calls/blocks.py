@@ -7,14 +7,14 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, cast
 
-from runstate._operations.lease_guard import ContextStack
-from runstate._runtime.checking import is_checking
-from runstate._runtime.threads import is_async
+from runstate._core.runtime.checking import is_checking
+from runstate._core.runtime.threads import is_async
+from runstate._core.work.context import RunContext
+from runstate._core.work.lease_guard import ContextStack
 from runstate.errors import ConfigError
-from runstate.verbs.calls.free import FreeHooks
-from runstate.verbs.calls.hooks import CallHooks, block_with_hooks, block_with_hooks_async
-from runstate.verbs.context import RunContext
-from runstate.verbs.runs import Run
+from runstate.limits.calls.free import FreeHooks
+from runstate.limits.calls.hooks import CallHooks, block_with_hooks, block_with_hooks_async
+from runstate.runs.run import Run
 
 
 class PerCall[T]:

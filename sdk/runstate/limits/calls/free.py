@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from runstate.verbs.calls.hooks import CallHooks
-from runstate.verbs.context import RunContext
-from runstate.verbs.runs import Run
+from runstate._core.work.context import RunContext
+from runstate.limits.calls.hooks import CallHooks
+from runstate.runs.run import Run
 
 
 class _FreeContext(RunContext):

@@ -14,19 +14,20 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate._operations import call_tracking, deadlocks
-from runstate._operations.background_retry import end_in_time
-from runstate._operations.billing.charges import Bill, reporting_to
-from runstate._operations.durable.state.routines import keeping_busy, outside_history
-from runstate._operations.endings import Ending
-from runstate._operations.job_context import JOB
-from runstate._operations.lease_guard import LeaseGuard
-from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate._session.lease import Lease
-from runstate._session.session import Space
+from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate._core.session.background_retry import end_in_time
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.waits import deadlocks
+from runstate._core.work import call_tracking
+from runstate._core.work.charges import Bill, reporting_to
+from runstate._core.work.context import RunContext, use_context
+from runstate._core.work.endings import Ending
+from runstate._core.work.job_context import JOB
+from runstate._core.work.lease_guard import LeaseGuard
+from runstate.durable.state.routines import keeping_busy, outside_history
 from runstate.errors import ConfigError, RunstateError, StoppedError
-from runstate.verbs.context import RunContext, use_context
-from runstate.verbs.runs import Run
+from runstate.runs.run import Run
 
 
 @dataclass(frozen=True)

@@ -9,14 +9,15 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
-from runstate import _native
-from runstate._operations import call_tracking, deadlocks
-from runstate._operations.durable.state.routines import keeping_busy
-from runstate._operations.job_context import JOB
-from runstate._operations.lease_guard import LeaseGuard
-from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
-from runstate.verbs.calls.hooks import CallHooks, Unfinished, loss_error, stop
-from runstate.verbs.runs import Run
+from runstate._core.runtime import native
+from runstate._core.runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
+from runstate._core.waits import deadlocks
+from runstate._core.work import call_tracking
+from runstate._core.work.job_context import JOB
+from runstate._core.work.lease_guard import LeaseGuard
+from runstate.durable.state.routines import keeping_busy
+from runstate.limits.calls.hooks import CallHooks, Unfinished, loss_error, stop
+from runstate.runs.run import Run
 
 _open_calls: weakref.WeakSet[OpenCall] = weakref.WeakSet()
 
@@ -130,7 +131,7 @@ class OpenCall:
         """Finish the call with an error."""
         if not self.is_open:  # as at interpreter shutdown, when the private loop cannot start again
             return
-        if _native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a generator
+        if native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a generator
             self.drop()
         elif self._claim():
             run_sync(self._finish(stop(self.hooks, error)), shield=True)

@@ -21,9 +21,9 @@ from collections.abc import Callable, Mapping, Sequence
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MemberDescriptorType
 from typing import Any
 
-from runstate._runtime.definitions import closure
-from runstate._runtime.threads import is_async
-from runstate._values.annotations import own_annotations
+from runstate._core.identity.definitions import closure
+from runstate._core.runtime.threads import is_async
+from runstate._core.values.annotations import own_annotations
 
 _DEPTH = 8  # functions followed from a wrapper to an `async def`
 _CALLS = {"CALL", "CALL_KW", "CALL_METHOD", "CALL_FUNCTION", "CALL_FUNCTION_KW", "CALL_FUNCTION_EX"}

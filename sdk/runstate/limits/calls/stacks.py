@@ -14,18 +14,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate._operations.background_retry import create_or_undo, end_in_time
-from runstate._operations.call_tracking import CallTracker
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.endings import Ending, end_together
-from runstate._runtime.loop import private_loop
-from runstate._session.lease import Lease
-from runstate._session.session import Space
-from runstate._transport.http import SHED_CODE
-from runstate._transport.retrying import Reply
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.background_retry import create_or_undo, end_in_time
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.transport.http import SHED_CODE
+from runstate._core.transport.retrying import Reply
+from runstate._core.work.call_tracking import CallTracker
+from runstate._core.work.endings import Ending, end_together
+from runstate.durable.state.routines import ROUTINE
 from runstate.errors import LeaseLostError, RunstateError, UnavailableError
-from runstate.verbs.calls.hooks import CallHooks, Scheduler, StackableHooks, StoredResult
-from runstate.verbs.runs import Run
+from runstate.limits.calls.hooks import CallHooks, Scheduler, StackableHooks, StoredResult
+from runstate.runs.run import Run
 
 Args = tuple[Any, ...]
 Kwargs = dict[str, Any]

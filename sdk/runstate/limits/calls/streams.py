@@ -12,9 +12,9 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import Any
 
-from runstate.signals import call_in
-from runstate.verbs.calls.open_call import OpenCall
-from runstate.verbs.calls.results import has_any, is_stream
+from runstate._core.runtime.signals import call_in
+from runstate.limits.calls.open_call import OpenCall
+from runstate.limits.calls.results import has_any, is_stream
 
 
 class Items(list[Any]):

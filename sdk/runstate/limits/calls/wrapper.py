@@ -9,21 +9,21 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from types import FrameType, FunctionType
 from typing import Any, TypeVar, cast
 
-from runstate._operations import call_tracking
-from runstate._operations.durable.state.routines import keeping_busy
-from runstate._runtime.checking import is_checking
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.threads import is_async
+from runstate._core.runtime.checking import is_checking
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.threads import is_async
+from runstate._core.work import call_tracking
+from runstate.durable.state.routines import keeping_busy
 from runstate.errors import ConfigError
-from runstate.verbs.calls.deferred import Deferred
-from runstate.verbs.calls.free import FreeHooks
-from runstate.verbs.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
-from runstate.verbs.calls.open_call import OpenCall
-from runstate.verbs.calls.prediction import FORWARDING, Returns, expected_by, predict
-from runstate.verbs.calls.results import PLAIN_TYPES, is_stream
-from runstate.verbs.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
-from runstate.verbs.calls.streams import Follower, follow, start_async_generator
-from runstate.verbs.runs import USE, Run, Use
+from runstate.limits.calls.deferred import Deferred
+from runstate.limits.calls.free import FreeHooks
+from runstate.limits.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
+from runstate.limits.calls.open_call import OpenCall
+from runstate.limits.calls.prediction import FORWARDING, Returns, expected_by, predict
+from runstate.limits.calls.results import PLAIN_TYPES, is_stream
+from runstate.limits.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
+from runstate.limits.calls.streams import Follower, follow, start_async_generator
+from runstate.runs.run import USE, Run, Use
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from runstate._operations.lookup import Key
-from runstate._operations.overdue_leases import DefaultTimeout
-from runstate.units import Duration, parse_duration
+from runstate._core.resources.lookup import Key
+from runstate.config.units import Duration, parse_duration
+from runstate.limits.overdue_leases import DefaultTimeout
 
 Units = int | Callable[..., int]
 CallKey = Key | Callable[..., Key]

@@ -1,6 +1,6 @@
 """The `limit` and `take` verbs: take units from a quota, and optionally correct them to the units that were used.
 
-`runstate._operations.billing.charges` decides the corrected amount.
+`runstate._core.work.charges` decides the corrected amount.
 """
 
 from __future__ import annotations
@@ -9,29 +9,29 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, get_args, overload
 
-from runstate._operations.billing.charges import Bill, UnitsBill
-from runstate._operations.billing.holds import hold_stage, record_hold
-from runstate._operations.call_tracking import CallTracker
-from runstate._operations.capacity.quotas import HeldUnits, Mode, estimate_requirements, hold_units, wait_and_take
-from runstate._operations.durable.state.routines import keeping_busy
-from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
-from runstate._runtime.checking import is_checking
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.threads import is_async
-from runstate._session.lease import Lease
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.declarations import Declaration
+from runstate._core.resources.lookup import OMITTED, Key, ResourceRef, parse_key
+from runstate._core.runtime.checking import is_checking
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.threads import is_async
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.work.call_tracking import CallTracker
+from runstate._core.work.charges import Bill, UnitsBill
+from runstate._core.work.context import RunContext
+from runstate.config.units import Duration, Per, check_count, parse_per
+from runstate.durable.state.routines import keeping_busy
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.units import Duration, Per, check_count, parse_per
-from runstate.verbs.calls.blocks import BlockVerb, PerCall
-from runstate.verbs.calls.hooks import BillingHooks, CallHooks, StackableHooks
-from runstate.verbs.calls.stacks import Layer
-from runstate.verbs.capacity.arguments import CallKey, Units, timeout_ms
-from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import Declaration
-from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.wrapper import F, wrap_function
+from runstate.limits.billing.holds import hold_stage, record_hold
+from runstate.limits.calls.blocks import BlockVerb, PerCall
+from runstate.limits.calls.hooks import BillingHooks, CallHooks, StackableHooks
+from runstate.limits.calls.stacks import Layer
+from runstate.limits.calls.wrapper import F, wrap_function
+from runstate.limits.capacity.arguments import CallKey, Units, timeout_ms
+from runstate.limits.capacity.quotas import HeldUnits, Mode, estimate_requirements, hold_units, wait_and_take
+from runstate.runs.run import Run, Verbs
 
 Cost = Callable[[Any], int] | Literal["reported"]
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
-from runstate._operations.job_context import waiter_fields
-from runstate._operations.lookup import KeyCount, ResourceRef
-from runstate._operations.overdue_leases import is_overdue
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.resources.lookup import KeyCount, ResourceRef
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.work.job_context import waiter_fields
+from runstate.limits.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
+from runstate.limits.overdue_leases import is_overdue
 
 
 class PoolSettings(TypedDict):

@@ -13,15 +13,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._operations.background_retry import create_or_undo, send_with_retries
-from runstate._operations.billing.holds import Hold, acquire_hold
-from runstate._operations.job_context import waiter_fields
-from runstate._operations.long_poll import poll_while
-from runstate._operations.lookup import ResourceRef, put_by_name
-from runstate._runtime.loop import private_loop
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.resources.lookup import ResourceRef, put_by_name
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.background_retry import create_or_undo, send_with_retries
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.waits.long_poll import poll_while
+from runstate._core.work.job_context import waiter_fields
 from runstate.errors import TimeoutError, ValidationError
+from runstate.limits.billing.holds import Hold, acquire_hold
 
 UNITS_MAX = 2**53 - 1  # in one request
 WAITER_TTL_SECONDS = (5, 3600)  # minimum and maximum

@@ -6,23 +6,23 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
-from runstate._operations.acquire import Acquisition, release_quietly
-from runstate._operations.capacity.pools import acquire_slots, record_slots
-from runstate._operations.lookup import OMITTED, ResourceRef, parse_key
-from runstate._session.lease import Lease
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
-from runstate.keys import check_name
-from runstate.signals import AnyOf
-from runstate.units import Duration, check_count
-from runstate.verbs.calls.blocks import BlockVerb, PerCall
-from runstate.verbs.calls.hooks import CallHooks, StackableHooks
-from runstate.verbs.calls.stacks import Layer
-from runstate.verbs.capacity.arguments import CallKey, Units, timeout_ms
-from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import Declaration, lease_seconds
-from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.wrapper import F, check_callable, wrap_function
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.declarations import Declaration, lease_seconds
+from runstate._core.resources.lookup import OMITTED, ResourceRef, parse_key
+from runstate._core.runtime.signals import AnyOf
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.work.context import RunContext
+from runstate.config.units import Duration, check_count
+from runstate.limits.acquire import Acquisition, release_quietly
+from runstate.limits.calls.blocks import BlockVerb, PerCall
+from runstate.limits.calls.hooks import CallHooks, StackableHooks
+from runstate.limits.calls.stacks import Layer
+from runstate.limits.calls.wrapper import F, check_callable, wrap_function
+from runstate.limits.capacity.arguments import CallKey, Units, timeout_ms
+from runstate.limits.capacity.pools import acquire_slots, record_slots
+from runstate.runs.run import Run, Verbs
 
 if TYPE_CHECKING:
 

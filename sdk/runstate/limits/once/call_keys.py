@@ -7,15 +7,15 @@ import warnings
 from collections.abc import Callable, Collection
 from typing import Any
 
-from runstate._operations.job_context import JOB
-from runstate._runtime.definitions import define
-from runstate._runtime.fingerprints import Fingerprint, extend_key, fingerprint
-from runstate._runtime.plain_data import DataReader, digest_captured
-from runstate._values.defaults import without_defaults
-from runstate._values.signatures import as_written, read_signature
+from runstate._core.identity.definitions import define
+from runstate._core.identity.fingerprints import Fingerprint, extend_key, fingerprint
+from runstate._core.identity.keys import check_name, work_key
+from runstate._core.identity.plain_data import DataReader, digest_captured
+from runstate._core.values.defaults import without_defaults
+from runstate._core.values.signatures import as_written, read_signature
+from runstate._core.work.job_context import JOB
 from runstate.errors import ConfigError
-from runstate.keys import check_name, work_key
-from runstate.verbs.once import frameworks
+from runstate.limits.once import frameworks
 
 _OTHER_STATE = "the same function, bound to another class or to other values"
 _NAMESAKE = "a function with a different body, in a file of the same name in another directory"

@@ -14,23 +14,26 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, Protocol, overload
 
-from runstate._operations.billing.refusals import quotes_refused_key, refusals_under
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.state.refusing import failing_job
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.durable.warnings import tools
-from runstate._operations.job_context import JOB, once_owner
-from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
-from runstate._runtime.checking import is_checking, refuse_in_check
-from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report_once
-from runstate._session.lease import Lease
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
-from runstate._values import payloads
-from runstate._values.codec import Codec, result_codec
+from runstate._core.resources.declarations import check_attempts, lease_seconds, parse_ttl_ms
+from runstate._core.runtime.checking import is_checking, refuse_in_check
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.reporting import report_once
+from runstate._core.runtime.signals import AnyOf
+from runstate._core.session.lease import Lease
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import payloads
+from runstate._core.values.codec import Codec, result_codec
+from runstate._core.work.context import RunContext, context
+from runstate._core.work.job_context import JOB, once_owner
+from runstate._core.work.refusals import quotes_refused_key, refusals_under
+from runstate._core.work.verdicts import classify
+from runstate.config.units import Duration
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.state.refusing import failing_job
+from runstate.durable.state.routines import ROUTINE
+from runstate.durable.warnings import tools
 from runstate.errors import (
     ConfigError,
     OnceFailedError,
@@ -38,19 +41,16 @@ from runstate.errors import (
     ResultTooLargeError,
     RunstateError,
 )
-from runstate.signals import AnyOf
-from runstate.units import Duration
-from runstate.verbs.calls.hooks import StackableHooks, StoredResult
-from runstate.verbs.calls.stacks import Layer
-from runstate.verbs.context import RunContext, context
-from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
-from runstate.verbs.implicit_steps import current_facts, unless_recorded
-from runstate.verbs.once import frameworks
-from runstate.verbs.once.call_keys import CallKey, KeyMaker
-from runstate.verbs.owners import require_run
-from runstate.verbs.placement import home_of
-from runstate.verbs.runs import Run, used_run
-from runstate.verbs.wrapper import check_function, wrap_function
+from runstate.limits.calls.hooks import StackableHooks, StoredResult
+from runstate.limits.calls.stacks import Layer
+from runstate.limits.calls.wrapper import check_function, wrap_function
+from runstate.limits.once import frameworks
+from runstate.limits.once.call_keys import CallKey, KeyMaker
+from runstate.limits.once.held_keys import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
+from runstate.runs.implicit_steps import current_facts, unless_recorded
+from runstate.runs.owners import require_run
+from runstate.runs.placement import home_of
+from runstate.runs.run import Run, used_run
 
 ATTEMPTS = 3
 ERROR_CHARACTERS = 2_000

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from runstate._runtime.definitions import record_fields
-from runstate.keys import canonical_json
+from runstate._core.identity.definitions import record_fields
+from runstate._core.identity.keys import canonical_json
 
 
 class Data(NamedTuple):

@@ -13,16 +13,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runstate._operations import deadlocks
-from runstate._operations.background_retry import create_or_undo, send_with_retries
-from runstate._operations.endings import send_end
-from runstate._operations.job_context import once_owner, outage_grace
-from runstate._operations.long_poll import poll_while
-from runstate._runtime.loop import private_loop
-from runstate._session.lease import Lease
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
-from runstate._transport.retrying import Reply
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.background_retry import create_or_undo, send_with_retries
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.transport.retrying import Reply
+from runstate._core.waits import deadlocks
+from runstate._core.waits.long_poll import poll_while
+from runstate._core.work.endings import send_end
+from runstate._core.work.job_context import once_owner, outage_grace
 from runstate.errors import LeaseLostError
 
 ATTEMPTS_MAX = 1_000_000  # the most that the cluster accepts

@@ -10,31 +10,31 @@ from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
-from runstate import _native
-from runstate._operations.billing.holds import Hold, acquire_hold
-from runstate._operations.billing.refusals import note_refusal
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
-from runstate._operations.job_context import confirm_attempt, raise_if_attempt_ended
-from runstate._operations.lookup import Resource, forget
-from runstate._runtime import clock, money
-from runstate._runtime.checking import refuse_in_check
-from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
-from runstate._runtime.reporting import report
-from runstate._transport.encoding import drop_none
+from runstate._core.resources.declarations import declare
+from runstate._core.resources.lookup import Resource, forget
+from runstate._core.runtime import clock, native
+from runstate._core.runtime.checking import refuse_in_check
+from runstate._core.runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
+from runstate._core.runtime.reporting import report
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values import money
+from runstate._core.work.job_context import confirm_attempt, raise_if_attempt_ended
+from runstate._core.work.refusals import note_refusal
+from runstate.durable.state.routines import ROUTINE
+from runstate.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoundError, ValidationError
-from runstate.llm import pauses
-from runstate.llm.bypass import BypassCheck
-from runstate.llm.estimates import Estimator
-from runstate.llm.limits import Limit, Limits
-from runstate.llm.prices import Price, Prices
-from runstate.llm.reservations import WaitCheck, explain_refusal, explain_unlimited
-from runstate.llm.settlements import Fields, Terms, units
-from runstate.llm.stored_limits import forget_stored
+from runstate.limits.billing.holds import Hold, acquire_hold
+from runstate.llm.accounts import pauses
+from runstate.llm.accounts.bypass import BypassCheck
+from runstate.llm.accounts.limits import Limit, Limits
+from runstate.llm.accounts.reservations import WaitCheck, explain_refusal, explain_unlimited
+from runstate.llm.accounts.settlements import Fields, Terms, units
+from runstate.llm.accounts.stored_limits import forget_stored
+from runstate.llm.pricing.estimates import Estimator
+from runstate.llm.pricing.prices import Price, Prices
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
-from runstate.verbs.declarations import declare
-from runstate.verbs.owners import check_budgets, check_run
-from runstate.verbs.runs import Run
+from runstate.runs.owners import check_budgets, check_run
+from runstate.runs.run import Run
 
 IDLE_SECONDS = 300.0  # a response that its caller does not read for this long counts as abandoned
 MODEL_CHARACTERS = 256
@@ -196,7 +196,7 @@ class Ticket:
         """Charge the outcome. An outage is not raised, because the provider has already done the work."""
         if not self._is_open():
             return
-        if _native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a dropped stream
+        if native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a dropped stream
             self.abandon()
         else:
             run_sync(self._settle(), shield=True)

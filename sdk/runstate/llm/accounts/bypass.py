@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import Context
 
-from runstate._runtime import clock
-from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report
-from runstate._session.session import Space
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.reporting import report
+from runstate._core.session.session import Space
 from runstate.errors import RunstateError
-from runstate.llm.limits import Limit
-from runstate.llm.model_names import undated
+from runstate.llm.accounts.limits import Limit
+from runstate.llm.pricing.model_names import undated
 
 FIRST_INTERVAL_SECONDS = 60.0
 

@@ -8,16 +8,16 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any, Literal
 
-from runstate._operations.billing.spending import note_declared
-from runstate._runtime import money
-from runstate._session.session import Space
+from runstate._core.identity.keys import check_name
+from runstate._core.resources.declarations import Declaration
+from runstate._core.session.session import Space
+from runstate._core.values import money
+from runstate.config.units import Amount, check_count
 from runstate.errors import ConfigError
-from runstate.keys import check_name
-from runstate.llm.model_names import find_entry
-from runstate.llm.stored_limits import read_stored
-from runstate.units import Amount, check_count
-from runstate.verbs.budget_settings import declared_budget_settings, parse_budget
-from runstate.verbs.declarations import Declaration
+from runstate.limits.billing.budget_settings import declared_budget_settings, parse_budget
+from runstate.llm.accounts.stored_limits import read_stored
+from runstate.llm.pricing.model_names import find_entry
+from runstate.runs.spending import note_declared
 
 # A hold waits for the first quota that is short, so the narrowest come first.
 QUOTAS = ("output_tpm", "input_tpm", "tpm", "rpm")

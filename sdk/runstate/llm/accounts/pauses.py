@@ -16,8 +16,8 @@ from contextlib import suppress
 from dataclasses import replace
 from urllib.parse import SplitResult, parse_qs
 
+from runstate.llm.accounts.limits import ALL_PAUSES, Limit, Pause, cooldown_quota
 from runstate.llm.formats.fields import object_at, parse, text_at
-from runstate.llm.limits import ALL_PAUSES, Limit, Pause, cooldown_quota
 from runstate.llm.usage import Demand
 
 BY_HOST = "llm:host:cooldown"

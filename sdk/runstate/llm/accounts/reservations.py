@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context
 
-from runstate._operations.lookup import put_by_name, with_named
-from runstate._runtime import clock, money
-from runstate._runtime.loop import private_loop
-from runstate._session.session import Space
+from runstate._core.resources.lookup import put_by_name, with_named
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.session import Space
+from runstate._core.values import money
 from runstate.errors import BudgetExceededError, ConfigError, RunstateError
 
 WAIT_SECONDS = 1.0  # a shorter wait needs no explanation

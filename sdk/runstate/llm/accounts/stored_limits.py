@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 
-from runstate._runtime import clock
-from runstate._session.session import Space
+from runstate._core.runtime import clock
+from runstate._core.session.session import Space
 
 REFRESH_SECONDS = 10.0  # another process can create a limit at any time
 

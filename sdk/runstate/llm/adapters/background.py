@@ -14,17 +14,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from runstate import _native
-from runstate._operations.background_retry import end_in_time, send_charge
-from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
+from runstate._core.identity.keys import hash_args
+from runstate._core.runtime import native
+from runstate._core.runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
+from runstate._core.session.background_retry import end_in_time, send_charge
 from runstate.errors import ConflictError
-from runstate.keys import hash_args
 from runstate.llm import requests
-from runstate.llm.accounting import Account, Ticket
+from runstate.llm.accounts.accounting import Account, Ticket
+from runstate.llm.accounts.limits import Limit
+from runstate.llm.accounts.settlements import Fields, Terms
 from runstate.llm.formats import FORMATS
-from runstate.llm.limits import Limit
-from runstate.llm.prices import Price
-from runstate.llm.settlements import Fields, Terms
+from runstate.llm.pricing.prices import Price
 from runstate.llm.usage import REJECTED, UNKNOWN, Api, Outcome, PartialUsage
 
 
@@ -81,7 +81,7 @@ class Retrieval:
         if not self._is_due():
             return
         self._is_charged = True
-        if _native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a dropped stream
+        if native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a dropped stream
             spawn_threadsafe(self._charge())
         else:
             run_sync(self._charge(), shield=True)

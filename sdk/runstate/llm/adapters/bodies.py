@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from functools import cache
 from typing import Any
 
-from runstate._runtime import clock
-from runstate.llm.accounting import Ticket
+from runstate._core.runtime import clock
+from runstate.llm.accounts.accounting import Ticket
 from runstate.llm.adapters.background import Retrieval, alabel, label
 from runstate.llm.readers import BodyReader
 from runstate.llm.usage import UNKNOWN

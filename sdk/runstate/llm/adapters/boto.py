@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from runstate._runtime import clock
+from runstate._core.runtime import clock
 from runstate.errors import ConfigError
-from runstate.llm.accounting import Ticket
+from runstate.llm.accounts.accounting import Ticket
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.other_libraries import expect_attached_request
 from runstate.llm.adapters.recorded_boto import RecordingSender, never_connected

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from runstate._proxy import is_exempt
+from runstate.config.forward_proxy import is_exempt
 from runstate.errors import ConfigError
 from runstate.llm.adapters.bodies import derive
 from runstate.llm.adapters.metering import Metering

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from runstate._runtime import clock
+from runstate._core.runtime import clock
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.adapters.bodies import with_body, without

@@ -18,9 +18,9 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from runstate import errors
-from runstate._runtime.reporting import escape_record
+from runstate._core.runtime.reporting import escape_record
 from runstate.llm import requests
-from runstate.llm.accounting import Account
+from runstate.llm.accounts.accounting import Account
 from runstate.llm.paid import is_paid_post
 from runstate.llm.servers import ENDPOINTS
 

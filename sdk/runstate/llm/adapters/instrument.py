@@ -13,11 +13,11 @@ from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakSet
 
-from runstate import _native
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
-from runstate._runtime.checking import is_checking, refuse_in_check
-from runstate._runtime.reporting import report_once
+from runstate._core.runtime import native
+from runstate._core.runtime.checking import is_checking, refuse_in_check
+from runstate._core.runtime.reporting import report_once
+from runstate.durable.state.routines import ROUTINE
+from runstate.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.adapters import other_libraries
@@ -35,7 +35,7 @@ _CLUSTER_PATHS = "/v1/spaces/"  # the SDK's own requests use aiohttp, and some o
 
 _instrumented: dict[Coverage, Metering] = {}  # other threads may change it, so iterate over a copy
 _handed_out: WeakSet[Any] = WeakSet()
-_installing = _native.Lock()  # checks run in parallel, and a second hook would refuse what the first has let pass
+_installing = native.Lock()  # checks run in parallel, and a second hook would refuse what the first has let pass
 
 
 def instrument(metering: Metering, urls: Sequence[str]) -> None:

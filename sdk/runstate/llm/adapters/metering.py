@@ -8,20 +8,20 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 from urllib.parse import unquote, urlsplit
 
-from runstate._operations.durable.state.refusing import failing_job
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
+from runstate.config.units import check_count
+from runstate.durable.state.refusing import failing_job
+from runstate.durable.state.routines import ROUTINE
+from runstate.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import ConfigError
 from runstate.llm import requests
-from runstate.llm.accounting import Account, Ticket
+from runstate.llm.accounts.accounting import Account, Ticket
+from runstate.llm.accounts.pauses import credential_of
 from runstate.llm.formats.fields import Json
 from runstate.llm.formats.media import MediaRequest
-from runstate.llm.guesses import remedy_for
 from runstate.llm.nesting import is_in_block
 from runstate.llm.paid import is_paid_post
-from runstate.llm.pauses import credential_of
+from runstate.llm.pricing.guesses import remedy_for
 from runstate.llm.usage import Api, Demand
-from runstate.units import check_count
 
 Estimate = Callable[[Mapping[str, Any]], tuple[int, int]]
 

@@ -10,17 +10,17 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.state.routines import ROUTINE, Execution
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.state.routines import ROUTINE, Execution
 from runstate.llm import requests
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body
-from runstate.llm.adapters.embeddings import EmbeddingCall, is_step_embedding
 from runstate.llm.adapters.exchanges import Exchange
 from runstate.llm.adapters.metering import WEBSOCKETS, Metering
 from runstate.llm.adapters.other_libraries import is_handshake
-from runstate.llm.adapters.replay import RecordedCall
-from runstate.llm.adapters.request_identity import EarlierRequests, identify
+from runstate.llm.adapters.recording.embeddings import EmbeddingCall, is_step_embedding
+from runstate.llm.adapters.recording.replay import RecordedCall
+from runstate.llm.adapters.recording.request_identity import EarlierRequests, identify
 from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.formats.media import is_media_path, read_request
 from runstate.llm.nesting import is_in_block, is_instrumented_by, sending_for
@@ -28,7 +28,7 @@ from runstate.llm.paid import is_paid_post
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
 from runstate.llm.unrecorded import require_step
-from runstate.verbs.owners import check_job, warn_if_late, warn_if_unrecorded
+from runstate.runs.owners import check_job, warn_if_late, warn_if_unrecorded
 
 _earlier = WeakKeyDictionary[Execution, EarlierRequests]()
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
-from runstate.keys import canonical_json
+from runstate._core.identity.keys import canonical_json
 from runstate.llm.formats.fields import Json
 
 REQUESTS_KEPT = 8  # a parser starts afresh once its items are this many times as long as its longest request

@@ -6,7 +6,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from runstate._runtime import money
+from runstate._core.values import money
 from runstate.errors import ConfigError
 from runstate.llm.formats.base import price_variant
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities

@@ -9,13 +9,13 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from runstate._operations.durable.history.content import shorten
-from runstate._operations.streams.call_parts import StreamedCall
-from runstate._operations.streams.parts import Part
+from runstate.durable.history.content import shorten
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
 from runstate.llm.formats.tool_results import as_text
 from runstate.llm.usage import Api
+from runstate.streams.call_parts import StreamedCall
+from runstate.streams.parts import Part
 
 TEXT_CHARACTERS = 4_000
 ARGUMENT_CHARACTERS = 2_000

@@ -6,9 +6,9 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from runstate._operations.streams.call_parts import StreamedCall, ToolResult
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, object_at, objects_at, text_at
+from runstate.streams.call_parts import StreamedCall, ToolResult
 
 Item = StreamedCall | ToolResult
 

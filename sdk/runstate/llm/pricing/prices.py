@@ -10,14 +10,14 @@ from decimal import Decimal
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from runstate._runtime import money
+from runstate._core.values import money
+from runstate.config.units import check_count
 from runstate.errors import ConfigError
-from runstate.llm import guesses
-from runstate.llm.model_limits import largest_output
-from runstate.llm.model_names import find_entry, undated
+from runstate.llm.pricing import guesses
+from runstate.llm.pricing.model_limits import largest_output
+from runstate.llm.pricing.model_names import find_entry, undated
 from runstate.llm.requests import deployment_of
 from runstate.llm.usage import Demand, Usage
-from runstate.units import check_count
 
 if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot
@@ -41,7 +41,7 @@ class Price:
     """The price of some usage.
 
     Attributes:
-        amount: The price, as in `runstate._runtime.money`.
+        amount: The price, as in `runstate._core.values.money`.
         unpriced: What the amount leaves out or only approximates. See `guesses`.
         price_list: The name and version of the price list, if one priced any of it.
     """
@@ -84,7 +84,7 @@ def _bundled() -> DataSnapshot | None:
 
 
 class Prices:
-    """The prices of one meter. Amounts are integers, as in `runstate._runtime.money`."""
+    """The prices of one meter. Amounts are integers, as in `runstate._core.values.money`."""
 
     def __init__(
         self, prices: Mapping[str, Mapping[str, Any]] | None, provider: str | None, name: str = "", *, load: bool = True

@@ -14,17 +14,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
-from runstate._operations.durable.history.rules import STARTS
-from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.state.routines import JobWait
-from runstate._operations.job_context import JOB, job_in
-from runstate._runtime.loop import run_async, running_loop
-from runstate._values import payloads
+from runstate._core.runtime.loop import run_async, running_loop
+from runstate._core.runtime.signals import Signal
+from runstate._core.values import payloads
+from runstate._core.work.job_context import JOB, job_in
+from runstate.durable.history.rules import STARTS
+from runstate.durable.other_jobs import job_waits
+from runstate.durable.state.routines import JobWait
 from runstate.errors import TaskFailedError, TimeoutError
-from runstate.signals import Signal
-from runstate.verbs.jobs import Job, JobCodecs, Task, ajob_error, job_result
-from runstate.verbs.queues.gather_group import DeadlinePassedError, Group
-from runstate.verbs.queues.tally import Tally
+from runstate.queues.gather.gather_group import DeadlinePassedError, Group
+from runstate.queues.gather.tally import Tally
+from runstate.queues.jobs.job import Job, JobCodecs, Task, ajob_error, job_result
 
 
 class GatherCall:

@@ -19,25 +19,25 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from runstate._operations import deadlocks
-from runstate._operations.background_retry import create_or_undo, send_with_retries
-from runstate._operations.deadlocks.waits import Wait
-from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.state.attempt_end import TARGETS_MAX
-from runstate._operations.durable.state.routines import JobWait
-from runstate._operations.job_context import JobContext, confirm_attempt, job_in, until_attempt_ends
-from runstate._runtime import tracing
-from runstate._session.batch import send_batch, submit_many
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
-from runstate._transport.retrying import Reply
+from runstate._core.runtime import tracing
+from runstate._core.session.background_retry import create_or_undo, send_with_retries
+from runstate._core.session.batch import send_batch, submit_many
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.transport.retrying import Reply
+from runstate._core.waits import deadlocks
+from runstate._core.waits.deadlocks.waits import Wait
+from runstate._core.work.job_context import JobContext, confirm_attempt, job_in, until_attempt_ends
+from runstate.durable.other_jobs import job_waits
+from runstate.durable.state.attempt_end import TARGETS_MAX
+from runstate.durable.state.routines import JobWait
 from runstate.errors import AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedError
-from runstate.verbs.job_events import TERMINAL_STATES
-from runstate.verbs.jobs import Address, Locate, Task, sender_fields
-from runstate.verbs.queues.named_group import create_or_join
-from runstate.verbs.queues.resumed_members import failed_after_resuming, retry_times
-from runstate.verbs.undo_waits import is_undoing, wait_for_undo
+from runstate.queues.gather.named_group import create_or_join
+from runstate.queues.gather.resumed_members import failed_after_resuming, retry_times
+from runstate.queues.jobs.job import Address, Locate, Task, sender_fields
+from runstate.queues.jobs.job_events import TERMINAL_STATES
+from runstate.queues.jobs.undo_waits import is_undoing, wait_for_undo
 
 T = TypeVar("T")
 

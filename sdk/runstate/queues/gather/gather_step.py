@@ -11,22 +11,22 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable.engine import stored_values
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.history import exceptions
-from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.state.routines import ROUTINE, JobWait, Routine
-from runstate._operations.job_context import until_attempt_ends
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
+from runstate._core.identity.keys import hash_args
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.work.job_context import until_attempt_ends
+from runstate.durable.engine import stored_values
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.flows import Step, run_step
+from runstate.durable.history import exceptions
+from runstate.durable.other_jobs import job_waits
+from runstate.durable.state.routines import ROUTINE, JobWait, Routine
 from runstate.errors import NonRetryableError, NotFoundError, TaskFailedError
-from runstate.keys import hash_args
-from runstate.verbs.jobs import Job, JobCodecs, Task, job_result
-from runstate.verbs.placement import Placement, place
-from runstate.verbs.queues.gather import GatherCall
-from runstate.verbs.queues.gather_group import PAGE_SIZE
-from runstate.verbs.runs import Run
+from runstate.queues.gather.gather import GatherCall
+from runstate.queues.gather.gather_group import PAGE_SIZE
+from runstate.queues.jobs.job import Job, JobCodecs, Task, job_result
+from runstate.runs.placement import Placement, place
+from runstate.runs.run import Run
 
 
 @dataclass

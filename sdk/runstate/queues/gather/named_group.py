@@ -6,8 +6,8 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from runstate._operations.job_context import job_in
-from runstate._session.session import Space
+from runstate._core.session.session import Space
+from runstate._core.work.job_context import job_in
 from runstate.errors import ConflictError
 
 _DIFFERENCES = {

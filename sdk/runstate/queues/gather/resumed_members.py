@@ -12,9 +12,9 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from runstate._runtime.timestamps import from_rfc3339
+from runstate._core.values.timestamps import from_rfc3339
 from runstate.errors import NotFoundError
-from runstate.verbs.jobs import Task
+from runstate.queues.jobs.job import Task
 
 # No failure is older than this. Without any time, the cluster would use that of the reopening.
 NO_RETRY = "1970-01-01T00:00:00.000Z"

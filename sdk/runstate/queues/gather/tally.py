@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
-from runstate._operations.lookup import OMITTED, Omitted
+from runstate._core.resources.lookup import OMITTED, Omitted
 from runstate.errors import ConfigError, TaskFailedError
 
 Need = int | Literal["all"]

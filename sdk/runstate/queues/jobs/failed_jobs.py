@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
 
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
 from runstate.errors import ConfigError
-from runstate.verbs.jobs import Locate, Task
+from runstate.queues.jobs.job import Locate, Task
 
 PAGE_SIZE = 128  # the IDs of a page must fit one URL
 

@@ -15,27 +15,29 @@ from decimal import Decimal
 from functools import partial
 from typing import Any, Generic, Literal, TypeVar
 
-from runstate._operations import deadlocks
-from runstate._operations.durable.engine import stored_values
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.other_jobs import job_waits, results
-from runstate._operations.durable.other_jobs.children import Child
-from runstate._operations.durable.state.routines import ROUTINE, JobWait
-from runstate._operations.event_stream import AsyncEvents, BlockingEvents, Page
-from runstate._operations.job_context import JOB, job_in, until_attempt_ends
-from runstate._operations.long_poll import poll_while
-from runstate._operations.streams.choices import UNSTREAMED
-from runstate._operations.streams.subscriptions import Subscription, check_cursor
-from runstate._runtime import tracing, worker_loop
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.reporting import report, report_once
-from runstate._runtime.threads import run_in_thread
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
-from runstate._values import payloads
-from runstate._values.codec import MESSAGE_DATA, PLAIN, Codec
+from runstate._core.identity.keys import check_name
+from runstate._core.runtime import tracing, worker_loop
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.reporting import report, report_once
+from runstate._core.runtime.signals import Signal
+from runstate._core.runtime.threads import run_in_thread
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
+from runstate._core.values import payloads
+from runstate._core.values.codec import MESSAGE_DATA, PLAIN, Codec
+from runstate._core.values.timestamps import from_rfc3339
+from runstate._core.waits import deadlocks
+from runstate._core.waits.event_stream import AsyncEvents, BlockingEvents, Page
+from runstate._core.waits.long_poll import poll_while
+from runstate._core.work.context import RunInfo
+from runstate._core.work.job_context import JOB, job_in, until_attempt_ends
+from runstate.config.units import Duration, check_count, parse_duration
+from runstate.durable.engine import stored_values
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.other_jobs import job_waits, results
+from runstate.durable.other_jobs.children import Child
+from runstate.durable.state.routines import ROUTINE, JobWait
 from runstate.errors import (
     ConfigError,
     ConflictError,
@@ -46,22 +48,20 @@ from runstate.errors import (
     TaskFailedError,
     TimeoutError,
 )
-from runstate.keys import check_name
-from runstate.signals import Signal
-from runstate.units import Duration, check_count, parse_duration
-from runstate.verbs.context import RunInfo
-from runstate.verbs.events import RunEvent, run_event
-from runstate.verbs.implicit_steps import Sending
-from runstate.verbs.job_events import TERMINAL_STATES, Position, next_job_page
-from runstate.verbs.job_status import JobStatus as JobStatus
-from runstate.verbs.job_status import failure_text, job_status
-from runstate.verbs.job_steps import JobStep, read_steps
-from runstate.verbs.offers import offer_at_once
-from runstate.verbs.question_rows import Row, list_questions
-from runstate.verbs.runs import Run, used_run
-from runstate.verbs.streams.pieces import Piece, aiterate, extras, iterate
-from runstate.verbs.undo_waits import is_undoing, wait_for_undo
-from runstate.verbs.within import Within
+from runstate.queues.jobs.job_events import TERMINAL_STATES, Position, next_job_page
+from runstate.queues.jobs.job_status import JobStatus as JobStatus
+from runstate.queues.jobs.job_status import failure_text, job_status
+from runstate.queues.jobs.job_steps import JobStep, read_steps
+from runstate.queues.jobs.offers import offer_at_once
+from runstate.queues.jobs.question_rows import Row, list_questions
+from runstate.queues.jobs.undo_waits import is_undoing, wait_for_undo
+from runstate.queues.jobs.within import Within
+from runstate.runs.implicit_steps import Sending
+from runstate.runs.observing.events import RunEvent, run_event
+from runstate.runs.run import Run, used_run
+from runstate.streams.choices import UNSTREAMED
+from runstate.streams.pieces import Piece, aiterate, extras, iterate
+from runstate.streams.subscriptions import Subscription, check_cursor
 
 R = TypeVar("R")
 

@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from runstate._operations.event_stream import WAIT_SECONDS, Page, next_page, oldest_page, with_gap_warning
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.waits.event_stream import WAIT_SECONDS, Page, next_page, oldest_page, with_gap_warning
 from runstate.errors import CursorExpiredError
 
 TERMINAL_STATES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"})

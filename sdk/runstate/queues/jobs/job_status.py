@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from runstate._runtime.timestamps import from_rfc3339
+from runstate._core.identity.keys import OMIT_NONE
+from runstate._core.values.timestamps import from_rfc3339
 from runstate.errors import ConfigError
-from runstate.keys import OMIT_NONE
-from runstate.verbs.events import RunEvent, last_event
+from runstate.runs.observing.events import RunEvent, last_event
 
 HANDLER_ERROR_PREFIX = "handler_error: "  # the cluster prepends this to a handler's error in a failure reason
 

@@ -9,16 +9,16 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Literal
 
-from runstate._operations.durable.history.content import read_contents
-from runstate._operations.durable.history.rules import HANDLER, Record
-from runstate._operations.durable.history.store import decode_body, read_pages
-from runstate._operations.durable.state import builds, step_names
-from runstate._operations.durable.state.step_keys import step_key
-from runstate._runtime.reporting import report_once
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.session import Space
+from runstate._core.identity.keys import OMIT_NONE
+from runstate._core.runtime.reporting import report_once
+from runstate._core.session.session import Space
+from runstate._core.values.timestamps import from_rfc3339
+from runstate.durable.history.content import read_contents
+from runstate.durable.history.rules import HANDLER, Record
+from runstate.durable.history.store import decode_body, read_pages
+from runstate.durable.state import builds, step_names
+from runstate.durable.state.step_keys import step_key
 from runstate.errors import AuthError, DivergedError, RunstateError
-from runstate.keys import OMIT_NONE
 
 
 @dataclass(frozen=True)

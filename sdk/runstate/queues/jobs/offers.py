@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate.errors import ConflictError, NotFoundError
 
 

@@ -6,10 +6,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate.config.units import check_count
 from runstate.errors import NotFoundError
-from runstate.units import check_count
 
 PAGE_SIZE = 500
 

@@ -9,17 +9,17 @@ from time import monotonic
 from types import MappingProxyType
 from typing import Any, Literal
 
-from runstate._operations.streams.subscriptions import Subscription, check_cursor
-from runstate._runtime import worker_loop
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.reporting import report
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime import worker_loop
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.reporting import report
+from runstate._core.transport.encoding import drop_none
 from runstate.errors import ConfigError, CursorExpiredError, NotFoundError, RunstateError
-from runstate.verbs.jobs import Job
-from runstate.verbs.streams.ag_ui import AgUiEncoder
-from runstate.verbs.streams.ai_sdk import AiSdkEncoder
-from runstate.verbs.streams.pieces import extras
-from runstate.verbs.streams.sse_formats import COMMENT, COMMENT_SECONDS, Encoder, PiecesEncoder, Reason
+from runstate.queues.jobs.job import Job
+from runstate.streams.ag_ui import AgUiEncoder
+from runstate.streams.ai_sdk import AiSdkEncoder
+from runstate.streams.pieces import extras
+from runstate.streams.sse_formats import COMMENT, COMMENT_SECONDS, Encoder, PiecesEncoder, Reason
+from runstate.streams.subscriptions import Subscription, check_cursor
 
 SSE_HEADERS: Mapping[str, str] = MappingProxyType(
     {

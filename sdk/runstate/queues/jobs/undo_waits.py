@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from runstate._operations import deadlocks
-from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.state.routines import JobWait
-from runstate._operations.long_poll import poll_while
-from runstate._session.session import Space
+from runstate._core.session.session import Space
+from runstate._core.waits import deadlocks
+from runstate._core.waits.long_poll import poll_while
+from runstate.durable.other_jobs import job_waits
+from runstate.durable.state.routines import JobWait
 from runstate.errors import ConflictError, NotFoundError
-from runstate.verbs.job_events import TERMINAL_STATES
+from runstate.queues.jobs.job_events import TERMINAL_STATES
 
 POLL_SECONDS = 1.0  # while the hook has no job yet
 

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.session import Space
+from runstate._core.session.session import Space
+from runstate._core.values.timestamps import from_rfc3339
+from runstate.config.units import check_count
 from runstate.errors import ConfigError
-from runstate.units import check_count
-from runstate.verbs.events import RunEvent, last_event
-from runstate.verbs.implicit_steps import Sending
-from runstate.verbs.job_status import parse_waits
-from runstate.verbs.jobs import Job, JobCodecs, Locate, Task
+from runstate.queues.jobs.job import Job, JobCodecs, Locate, Task
+from runstate.queues.jobs.job_status import parse_waits
+from runstate.runs.implicit_steps import Sending
+from runstate.runs.observing.events import RunEvent, last_event
 
 R = TypeVar("R")
 

@@ -7,11 +7,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runstate._session.retry import retry_transient
-from runstate._session.session import Space
-from runstate._transport.encoding import quote_segment
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import quote_segment
 from runstate.errors import ConfigError, NotFoundError, ValidationError
-from runstate.verbs.runs import Run, Verbs
+from runstate.runs.run import Run, Verbs
 
 
 class Within:

@@ -18,44 +18,44 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from runstate._operations import call_tracking
-from runstate._operations.background_retry import send_with_retries
-from runstate._operations.billing.charges import Bill
-from runstate._operations.billing.refusals import refusals_under
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.deliveries import LeasedMessage, format_error
-from runstate._operations.consuming.django import call_and_close
-from runstate._operations.consuming.handlers import await_handler, call_handler
-from runstate._operations.consuming.hook_hold import HookHold
-from runstate._operations.consuming.verdicts import Verdict, classify, follows_failed_job
-from runstate._operations.durable.engine import stored_values
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.engine.held_up import HoldUpWatch
-from runstate._operations.durable.handlers import end_without, run_handler
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.other_jobs.pauses import Pauser
-from runstate._operations.durable.state import builds
-from runstate._operations.durable.state.identity import open_history
-from runstate._operations.durable.state.routines import Execution
-from runstate._operations.job_context import JobContext
-from runstate._runtime import clock, tracing
-from runstate._runtime.loop import private_loop, run_async
-from runstate._runtime.reporting import report
-from runstate._runtime.sync_bridge import resolve_awaitable
-from runstate._runtime.threads import ReusedThreads, is_async, start_in_thread
-from runstate._session.lease import Lease
-from runstate._values import payloads
+from runstate._core.identity.keys import canonical_json
+from runstate._core.runtime import clock, tracing
+from runstate._core.runtime.loop import private_loop, run_async
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.signals import AnyOf, Signal, call_in
+from runstate._core.runtime.sync_bridge import resolve_awaitable
+from runstate._core.runtime.threads import ReusedThreads, is_async, start_in_thread
+from runstate._core.session.background_retry import send_with_retries
+from runstate._core.session.lease import Lease
+from runstate._core.values import payloads
+from runstate._core.work import call_tracking
+from runstate._core.work.charges import Bill
+from runstate._core.work.context import RunContext
+from runstate._core.work.delays import RetryLater
+from runstate._core.work.deliveries import LeasedMessage, format_error
+from runstate._core.work.hook_hold import HookHold
+from runstate._core.work.job_context import JobContext
+from runstate._core.work.refusals import refusals_under
+from runstate._core.work.verdicts import Verdict, classify, follows_failed_job
+from runstate.durable.engine import stored_values
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.engine.held_up import HoldUpWatch
+from runstate.durable.handlers import end_without, run_handler
+from runstate.durable.history.store import Store
+from runstate.durable.other_jobs.pauses import Pauser
+from runstate.durable.state import builds
+from runstate.durable.state.identity import open_history
+from runstate.durable.state.routines import Execution
 from runstate.errors import DivergedError, StoppedError, TaskFailedError, TimeoutError, ValidationError
-from runstate.keys import canonical_json
-from runstate.signals import AnyOf, Signal, call_in
-from runstate.verbs.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
-from runstate.verbs.context import RunContext
-from runstate.verbs.jobs import Address
-from runstate.verbs.queues.job_bills import open_bills
-from runstate.verbs.queues.queue import Queue
-from runstate.verbs.queues.replay_check import check_result
-from runstate.verbs.queues.retries import DEFAULT_BACKOFF, delay_fields
-from runstate.verbs.runs import WORKER_RUN, Run, refuse_to_end_others
+from runstate.limits.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
+from runstate.queues.jobs.job import Address
+from runstate.queues.queue import Queue
+from runstate.queues.retries import DEFAULT_BACKOFF, delay_fields
+from runstate.queues.worker.django import call_and_close
+from runstate.queues.worker.handlers import await_handler, call_handler
+from runstate.queues.worker.job_bills import open_bills
+from runstate.queues.worker.replay_check import check_result
+from runstate.runs.run import WORKER_RUN, Run, refuse_to_end_others
 
 WATCH_SECONDS = 0.5  # between the checks of a durable attempt
 

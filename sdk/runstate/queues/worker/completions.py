@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._runtime.loop import private_loop
-from runstate._session.batch import array_body, prefix_length
-from runstate._session.session import Space
-from runstate._transport.encoding import encode_json, quote_segment
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.batch import array_body, prefix_length
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import encode_json, quote_segment
 from runstate.errors import RunstateError, UnavailableError
 
 HOLD_SECONDS = 0.2  # well within the shortest lease

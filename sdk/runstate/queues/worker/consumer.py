@@ -13,22 +13,22 @@ import math
 from collections.abc import Collection
 from functools import partial
 
-from runstate._operations import deadlocks
-from runstate._operations.billing import charges
-from runstate._operations.consuming import django
-from runstate._operations.consuming.deliveries import LeasedMessage, Source, withdraw_all
-from runstate._operations.consuming.intake import Intake
-from runstate._operations.consuming.refusals import RefusalPause
-from runstate._operations.consuming.verdicts import is_temporary
-from runstate._operations.job_context import JOB, JobContext
-from runstate._runtime.loop import private_loop, run_async, running_loop
-from runstate._runtime.reporting import report
-from runstate._runtime.shutdown import Event, forward_event
-from runstate._runtime.threads import ReusedThreads
-from runstate._runtime.worker_loop import WORKER_LOOP, WorkerLoop
+from runstate._core.runtime.loop import private_loop, run_async, running_loop
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.shutdown import Event, forward_event
+from runstate._core.runtime.signals import Flag, call_in
+from runstate._core.runtime.threads import ReusedThreads
+from runstate._core.runtime.worker_loop import WORKER_LOOP, WorkerLoop
+from runstate._core.waits import deadlocks
+from runstate._core.work import charges
+from runstate._core.work.deliveries import LeasedMessage, Source, withdraw_all
+from runstate._core.work.job_context import JOB, JobContext
+from runstate._core.work.verdicts import is_temporary
+from runstate.config.units import Duration, check_count, parse_duration
 from runstate.errors import RunstateError, StoppedError
-from runstate.signals import Flag, call_in
-from runstate.units import Duration, check_count, parse_duration
+from runstate.queues.worker import django
+from runstate.queues.worker.intake import Intake
+from runstate.queues.worker.refusals import RefusalPause
 
 CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
 CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from runstate._runtime.reporting import report
+from runstate._core.runtime.reporting import report
 
 
 @asynccontextmanager

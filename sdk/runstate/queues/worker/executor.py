@@ -9,10 +9,10 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
 
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import running_loop
-from runstate.units import check_count
-from runstate.verbs.queues.queue import Queue
+from runstate._core.runtime.loop import running_loop
+from runstate.config.units import check_count
+from runstate.durable.state.routines import ROUTINE
+from runstate.queues.queue import Queue
 
 T = TypeVar("T")
 

@@ -8,9 +8,9 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
-from runstate._operations.job_context import JOB
-from runstate._runtime.shutdown import raised_by_signal
-from runstate._runtime.sync_bridge import resolve_awaitable
+from runstate._core.runtime.shutdown import raised_by_signal
+from runstate._core.runtime.sync_bridge import resolve_awaitable
+from runstate._core.work.job_context import JOB
 
 
 class HandlerError(Exception):

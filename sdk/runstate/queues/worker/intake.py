@@ -13,8 +13,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from runstate._operations.consuming.completions import Completions
-from runstate._operations.consuming.deliveries import (
+from runstate._core.runtime.reporting import report
+from runstate._core.session.retry import retry_transient
+from runstate._core.work.deliveries import (
     WAIT_MS_MAX,
     Fields,
     LeasedMessage,
@@ -24,9 +25,8 @@ from runstate._operations.consuming.deliveries import (
     receive,
     withdraw_all,
 )
-from runstate._operations.job_context import State
-from runstate._runtime.reporting import report
-from runstate._session.retry import retry_transient
+from runstate._core.work.job_context import State
+from runstate.queues.worker.completions import Completions
 
 MIN_POLL_INTERVAL_SECONDS = 0.25  # between long polls that return nothing
 PROMPT_SECONDS = 0.1  # a long poll that returns a message this soon suggests a backlog

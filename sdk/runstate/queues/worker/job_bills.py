@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate._operations.billing.budgets import Budget, Charge, expiry_fields, reserve
-from runstate._operations.billing.charges import Bill
-from runstate._operations.call_tracking import CallTracker
-from runstate._operations.lookup import get_by_name, is_split, with_named
-from runstate._runtime import money
-from runstate._session.session import Space
-from runstate.verbs.jobs import Address
-from runstate.verbs.requirements import JobRequirements
+from runstate._core.resources.lookup import get_by_name, is_split, with_named
+from runstate._core.session.session import Space
+from runstate._core.values import money
+from runstate._core.work.call_tracking import CallTracker
+from runstate._core.work.charges import Bill
+from runstate.limits.billing.budgets import Budget, Charge, expiry_fields, reserve
+from runstate.limits.requirements import JobRequirements
+from runstate.queues.jobs.job import Address
 
 
 async def open_bills(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from runstate import errors
-from runstate._runtime.reporting import report
+from runstate._core.runtime.reporting import report
 
 FIRST_PAUSE_SECONDS = 0.25
 PAUSE_SECONDS_MAX = 10.0

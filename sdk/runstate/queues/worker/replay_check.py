@@ -10,26 +10,26 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from runstate._operations.consuming.deliveries import LeasedMessage
-from runstate._operations.consuming.django import call_and_close
-from runstate._operations.consuming.handlers import await_handler, call_handler
-from runstate._operations.durable.check import Check, Finding
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.handlers import run_handler
-from runstate._operations.durable.history.content import shorten
-from runstate._operations.durable.state.routines import CheckMode, Execution
-from runstate._runtime import clock
-from runstate._runtime.loop import run_async
-from runstate._runtime.reporting import printable, report_once
-from runstate._runtime.threads import is_async, start_in_thread
-from runstate._session.session import Space
-from runstate._values import payloads
+from runstate._core.identity.keys import canonical_json
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import run_async
+from runstate._core.runtime.reporting import printable, report_once
+from runstate._core.runtime.threads import is_async, start_in_thread
+from runstate._core.session.session import Space
+from runstate._core.values import payloads
+from runstate._core.work.context import RunContext, RunInfo, use_context
+from runstate._core.work.deliveries import LeasedMessage
+from runstate.durable.check import Check, Finding
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.handlers import run_handler
+from runstate.durable.history.content import shorten
+from runstate.durable.state.routines import CheckMode, Execution
 from runstate.errors import DivergedError, NotFoundError
-from runstate.keys import canonical_json
-from runstate.verbs.context import RunContext, RunInfo, use_context
-from runstate.verbs.job_steps import requiring_content
-from runstate.verbs.queues.queue import Queue
-from runstate.verbs.runs import USE, Run, Use, run_info
+from runstate.queues.jobs.job_steps import requiring_content
+from runstate.queues.queue import Queue
+from runstate.queues.worker.django import call_and_close
+from runstate.queues.worker.handlers import await_handler, call_handler
+from runstate.runs.run import USE, Run, Use, run_info
 
 PROGRESS_SECONDS = 5
 CAUSE_CHARACTERS = 1_000

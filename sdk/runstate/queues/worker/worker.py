@@ -9,24 +9,24 @@ from dataclasses import replace
 from typing import Any
 from weakref import WeakValueDictionary
 
-from runstate._operations.consuming.consumer import CANCELLED, RUN_ENDED, Consumer
-from runstate._operations.consuming.deliveries import LeasedMessage, Source
-from runstate._operations.durable.history.rules import FORMAT
-from runstate._operations.job_context import JobContext
-from runstate._runtime.loop import running_loop
-from runstate._runtime.reporting import report
-from runstate._runtime.shutdown import Event
-from runstate._session.session import Space
+from runstate._core.resources.declarations import check_declarations, declare_agent_attempts
+from runstate._core.runtime.loop import running_loop
+from runstate._core.runtime.reporting import report
+from runstate._core.runtime.shutdown import Event
+from runstate._core.runtime.signals import AnyOf, Flag, Signal
+from runstate._core.session.session import Space
+from runstate._core.work.deliveries import LeasedMessage, Source
+from runstate._core.work.job_context import JobContext
+from runstate.config.units import Duration
+from runstate.durable.history.rules import FORMAT
 from runstate.errors import RunstateError, StoppedError
-from runstate.signals import AnyOf, Flag, Signal
-from runstate.units import Duration
-from runstate.verbs.declarations import check_declarations, declare_agent_attempts
-from runstate.verbs.jobs import Address
-from runstate.verbs.queues.attempt import Attempt
-from runstate.verbs.queues.failures import HOOKS_RUN
-from runstate.verbs.queues.queue import Queue
-from runstate.verbs.queues.redefinitions import ServedQueue
-from runstate.verbs.runs import USE, Run, Use, run_info
+from runstate.queues.failures import HOOKS_RUN
+from runstate.queues.jobs.job import Address
+from runstate.queues.queue import Queue
+from runstate.queues.redefinitions import ServedQueue
+from runstate.queues.worker.attempt import Attempt
+from runstate.queues.worker.consumer import CANCELLED, RUN_ENDED, Consumer
+from runstate.runs.run import USE, Run, Use, run_info
 
 WAIT_MS = 25_000  # duration of each long poll for a job
 AGENT_GRACE_SECONDS = 300.0

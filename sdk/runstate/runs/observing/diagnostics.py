@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict, cast
 
-from runstate._runtime.loop import run_async, run_sync
-from runstate._session.session import Space
-from runstate._transport.encoding import quote_segment
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import quote_segment
 
 
 class _OptionalScopeFields(TypedDict, total=False):

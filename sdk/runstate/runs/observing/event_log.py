@@ -13,7 +13,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.event_stream import (
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.shutdown import Event
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
+from runstate._core.waits.event_stream import (
     WAIT_SECONDS,
     AsyncEvents,
     BlockingEvents,
@@ -21,10 +25,6 @@ from runstate._operations.event_stream import (
     WatchedEvent,
     next_page,
 )
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.shutdown import Event
-from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 
 

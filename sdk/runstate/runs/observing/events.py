@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from runstate._operations.event_stream import WatchedEvent
-from runstate._operations.job_context import Delivery, job_in
-from runstate._runtime.checking import is_checking
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._values.codec import EVENT_DATA
+from runstate._core.runtime.checking import is_checking
+from runstate._core.values.codec import EVENT_DATA
+from runstate._core.values.timestamps import from_rfc3339
+from runstate._core.waits.event_stream import WatchedEvent
+from runstate._core.work.job_context import Delivery, job_in
 from runstate.errors import ConfigError, LeaseLostError
-from runstate.verbs.runs import Run
+from runstate.runs.run import Run
 
 _TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_:-]{0,63}")
 

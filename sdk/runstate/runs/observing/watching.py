@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from runstate._operations.durable.engine.calls import run_blocking
-from runstate._operations.durable.state.routines import keeping_busy
-from runstate._operations.event_stream import (
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.shutdown import Event
+from runstate._core.transport.encoding import drop_none
+from runstate._core.values.timestamps import from_rfc3339
+from runstate._core.waits.event_stream import (
     WAIT_SECONDS,
     AsyncEvents,
     BlockingEvents,
@@ -19,19 +21,17 @@ from runstate._operations.event_stream import (
     oldest_page,
     with_gap_warning,
 )
-from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.shutdown import Event
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._transport.encoding import drop_none
+from runstate.durable.engine.calls import run_blocking
+from runstate.durable.fake_routine import fake_routine
+from runstate.durable.state.routines import keeping_busy
 from runstate.errors import AuthError
-from runstate.handles.diagnostics import RunDetails, fetch_run_details
-from runstate.handles.events import BlockingEventsAPI, join_types
-from runstate.verbs.durable.fake_job import fake_routine
-from runstate.verbs.events import RunEvent, emit, event_fields, run_event
-from runstate.verbs.implicit_steps import unless_recorded
-from runstate.verbs.owners import check_run
-from runstate.verbs.placement import home_of
-from runstate.verbs.runs import Run, Verbs
+from runstate.runs.implicit_steps import unless_recorded
+from runstate.runs.observing.diagnostics import RunDetails, fetch_run_details
+from runstate.runs.observing.event_log import BlockingEventsAPI, join_types
+from runstate.runs.observing.events import RunEvent, emit, event_fields, run_event
+from runstate.runs.owners import check_run
+from runstate.runs.placement import home_of
+from runstate.runs.run import Run, Verbs
 
 _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}
 

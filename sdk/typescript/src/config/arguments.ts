@@ -1,7 +1,7 @@
 /** Validates and converts arguments. JavaScript callers get the checks that the compiler gives TypeScript callers. */
 
 import { inspect, types } from 'node:util';
-import { ConfigError } from './errors.js';
+import { ConfigError } from '../errors.js';
 
 /** An instance of a class of `Temporal`. Naming the class would fail to compile in a program whose `lib` lacks it. */
 export interface TemporalValue<Name extends string = string> {

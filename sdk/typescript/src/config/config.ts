@@ -5,11 +5,11 @@ import { readFileSync } from 'node:fs';
 import { homedir, hostname } from 'node:os';
 import { resolve } from 'node:path';
 import { threadId } from 'node:worker_threads';
+import { ConfigError } from '../errors.js';
 import { checkCount, checkFlag, checkName, checkOptions, show } from './arguments.js';
 import { type Duration, durationMs, timeoutMs } from './durations.js';
 import { ENV_FILE, readEnvFile } from './env-file.js';
-import { ConfigError } from './errors.js';
-import { chooseProxies, type Proxy, proxySetting } from './proxy.js';
+import { chooseProxies, type Proxy, proxySetting } from './forward-proxy.js';
 
 /** Receives the SDK's warnings, such as a failed attempt or a lost lease. */
 export interface Logger {

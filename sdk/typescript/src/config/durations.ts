@@ -1,7 +1,7 @@
 /** Converts durations, timeouts and quota windows. The text forms are those of the Python SDK. */
 
+import { ConfigError } from '../errors.js';
 import { isTemporal, show, type TemporalValue } from './arguments.js';
-import { ConfigError } from './errors.js';
 
 /** A number of seconds, a `Temporal.Duration`, or a string such as `'500ms'`, `'30s'`, `'minute'`, `'10 minutes'` or `'1h30m'`. */
 export type Duration = number | string | TemporalValue<'Duration'>;

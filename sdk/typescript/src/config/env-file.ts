@@ -6,7 +6,7 @@
 
 import { readFileSync } from 'node:fs';
 import { parseEnv } from 'node:util';
-import { ConfigError } from './errors.js';
+import { ConfigError } from '../errors.js';
 
 export const ENV_FILE = '.runstate/env';
 

@@ -5,21 +5,21 @@
  * tails as a worker would.
  */
 
-import { ConfigError, DivergedError, LeaseLostError } from '../../errors.js';
-import { refusals } from '../../runtime/checking.js';
-import { sleep } from '../../runtime/clock.js';
-import { describeError } from '../../runtime/log.js';
-import { withController } from '../../runtime/signals.js';
-import type { Space } from '../../session/space.js';
-import { RetryLater } from '../consuming/delays.js';
-import type { LeasedMessage } from '../consuming/deliveries.js';
-import { JobContext } from '../job-context.js';
-import { describe } from './warnings/divergence.js';
-import { chooseVersion, findJobId } from './state/identity.js';
-import { type CheckMode, Execution, type ExecutionSettings, routines } from './state/routines.js';
+import { refusals } from '../core/runtime/checking.js';
+import { sleep } from '../core/runtime/clock.js';
+import { describeError } from '../core/runtime/log.js';
+import { withController } from '../core/runtime/signals.js';
+import type { Space } from '../core/session/space.js';
+import { RetryLater } from '../core/work/delays.js';
+import type { LeasedMessage } from '../core/work/deliveries.js';
+import { JobContext } from '../core/work/job-context.js';
+import { ConfigError, DivergedError, LeaseLostError } from '../errors.js';
+import { loadRecorded } from './engine/stored-values.js';
 import { HANDLER, Replay } from './history/rules.js';
 import { Store } from './history/store.js';
-import { loadRecorded } from './engine/stored-values.js';
+import { chooseVersion, findJobId } from './state/identity.js';
+import { type CheckMode, Execution, type ExecutionSettings, routines } from './state/routines.js';
+import { describe } from './warnings/divergence.js';
 
 /** How a check has ended. Without a `cause`, the handler has repeated its history. */
 export interface Finding {

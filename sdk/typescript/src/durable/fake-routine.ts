@@ -1,18 +1,18 @@
 /** Keeps the steps, waits, questions and events of `testing.job` in memory, in place of a history. */
 
-import { show } from '../../arguments.js';
-import { ConfigError, ValidationError } from '../../errors.js';
-import { parse, toJson } from '../../json.js';
-import { hashArguments } from '../../keys.js';
-import { classify } from '../../operations/consuming/verdicts.js';
-import { resultBody, resultOf, type Step } from '../../operations/durable/flows.js';
-import type { Body } from '../../operations/durable/history/rules.js';
-import { endsAttempt } from '../../operations/durable/tries.js';
-import type { JobMessage } from '../../operations/durable/history/store.js';
-import { copyJson } from '../../operations/payloads.js';
-import { callStorage } from '../../runtime/call-state.js';
-import { context } from '../context.js';
-import type { QuestionFields } from '../../operations/durable/questions.js';
+import { show } from '../config/arguments.js';
+import { hashArguments } from '../core/identity/keys.js';
+import { callStorage } from '../core/runtime/call-state.js';
+import { parse, toJson } from '../core/runtime/json.js';
+import { copyJson } from '../core/values/payloads.js';
+import { context } from '../core/work/context.js';
+import { classify } from '../core/work/verdicts.js';
+import { ConfigError, ValidationError } from '../errors.js';
+import { resultBody, resultOf, type Step } from './flows.js';
+import type { Body } from './history/rules.js';
+import type { JobMessage } from './history/store.js';
+import type { QuestionFields } from './questions.js';
+import { endsAttempt } from './tries.js';
 
 const EVENT_BYTES_MAX = 4096; // the cluster's limit
 const KEY_CHARACTERS = 32;

@@ -1,28 +1,28 @@
 /** Replays or runs one step of a durable job. */
 
-import { DivergedError, NonRetryableError } from '../../errors.js';
-import { NotJson, parse, stringify, toJson } from '../../json.js';
-import { hashArguments, WITH_TIMES } from '../../keys.js';
-import { sleep } from '../../runtime/clock.js';
-import { describeError, redact } from '../../runtime/log.js';
-import { RetryLater } from '../consuming/delays.js';
-import { markFinal } from '../consuming/verdicts.js';
-import { shorten } from './history/content.js';
-import { describe as describeCall, type Made } from './warnings/divergence.js';
+import { hashArguments, WITH_TIMES } from '../core/identity/keys.js';
+import { sleep } from '../core/runtime/clock.js';
+import { NotJson, parse, stringify, toJson } from '../core/runtime/json.js';
+import { describeError, redact } from '../core/runtime/log.js';
+import { RetryLater } from '../core/work/delays.js';
+import { regions } from '../core/work/regions.js';
+import { markFinal } from '../core/work/verdicts.js';
+import { DivergedError, NonRetryableError } from '../errors.js';
 import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
-import { describe, type Description, rebuild } from './history/exceptions.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
-import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
-import { regions } from './state/regions.js';
-import { type Execution, type NotedCall, Routine } from './state/routines.js';
+import { belongsInStore, storeResult } from './engine/stored-values.js';
+import { play } from './engine/turns.js';
+import { shorten } from './history/content.js';
+import { describe, type Description, rebuild } from './history/exceptions.js';
 import type { Body, CallMatch, HistoryRecord } from './history/rules.js';
 import type { Traits } from './history/ties.js';
 import { recordValue, restoreValue } from './history/values.js';
+import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
+import { type Execution, type NotedCall, Routine } from './state/routines.js';
 import { keyFields, stepKey } from './state/step-keys.js';
 import { startFields } from './state/step-names.js';
-import { belongsInStore, storeResult } from './engine/stored-values.js';
 import { afterError, endsAttempt, isCutShort, isFinal, runFunction } from './tries.js';
-import { play } from './engine/turns.js';
+import { describe as describeCall, type Made } from './warnings/divergence.js';
 
 const ARGUMENT_CHARACTERS = 100; // of one argument in a preview
 const PREVIEW_CHARACTERS = 500;

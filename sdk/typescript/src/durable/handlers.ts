@@ -1,21 +1,21 @@
 /** Runs a durable job's handler from its first line, and ends its attempt. */
 
-import { DivergedError, LeaseLostError } from '../../errors.js';
-import { onAbort } from '../../runtime/signals.js';
-import { RetryLater } from '../consuming/delays.js';
-import { followsFailedJob } from '../consuming/verdicts.js';
-import type { Task } from '../tasks.js';
-import { type HandlerEnd, Phase } from './state/attempt-end.js';
+import { onAbort } from '../core/runtime/signals.js';
+import type { Task } from '../core/waits/tasks.js';
+import { RetryLater } from '../core/work/delays.js';
+import { Region, regions } from '../core/work/regions.js';
+import { followsFailedJob } from '../core/work/verdicts.js';
+import { DivergedError, LeaseLostError } from '../errors.js';
 import { findUnread, forgetRestart, restartAfter } from './engine/early-errors.js';
-import { findFailedSteps, showFailedSteps } from './state/failed-steps.js';
-import { nextTry, reportTry } from './state/identity.js';
+import { HANDLER, type HistoryRecord, isStart } from './history/rules.js';
 import { reportOpenWaits } from './other-jobs/job-waits.js';
 import { Pauser } from './other-jobs/pauses.js';
-import { Region, regions } from './state/regions.js';
+import { type HandlerEnd, Phase } from './state/attempt-end.js';
+import { findFailedSteps, showFailedSteps } from './state/failed-steps.js';
+import { nextTry, reportTry } from './state/identity.js';
 import { limitRestart, Restart } from './state/restarts.js';
 import { type Execution, Routine, runningAttempts } from './state/routines.js';
 import { showResult } from './state/streaming.js';
-import { HANDLER, type HistoryRecord, isStart } from './history/rules.js';
 import { afterError, endsAttempt, isFinal, runFunction, verdictOn } from './tries.js';
 import { warnOfIdleMeters } from './warnings/idle-meters.js';
 import { watchForLostSlot } from './warnings/lost-slots.js';

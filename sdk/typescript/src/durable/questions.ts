@@ -1,13 +1,13 @@
 /** Runs one question of a durable job. It is a wait on a random topic, with a step between its start and its outcome. */
 
 import { randomBytes } from 'node:crypto';
-import { hashArguments } from '../../keys.js';
-import { finishStep, replayOr, type Step } from './flows.js';
+import { hashArguments } from '../core/identity/keys.js';
 import { live, refuseIfEnded } from './engine/gate.js';
-import type { Routine } from './state/routines.js';
+import { letReplaysFinish, play } from './engine/turns.js';
+import { finishStep, replayOr, type Step } from './flows.js';
 import type { Body, HistoryRecord } from './history/rules.js';
 import type { JobMessage } from './history/store.js';
-import { letReplaysFinish, play } from './engine/turns.js';
+import type { Routine } from './state/routines.js';
 import { resumeWait, startWait } from './waits.js';
 
 /** Announces a question, given the start of its wait and an idempotency key. */

@@ -7,11 +7,11 @@
  */
 
 import { AsyncResource } from 'node:async_hooks';
-import { checkWork } from '../arguments.js';
-import { callStorage } from '../runtime/call-state.js';
-import { onAbort } from '../runtime/signals.js';
-import { regions } from './durable/state/regions.js';
-import { deferredSlots, keepingBusy, routines } from './durable/state/routines.js';
+import { checkWork } from '../config/arguments.js';
+import { callStorage } from '../core/runtime/call-state.js';
+import { onAbort } from '../core/runtime/signals.js';
+import { regions } from '../core/work/regions.js';
+import { deferredSlots, keepingBusy, routines } from './state/routines.js';
 
 const INTERRUPTED = Symbol('interrupted');
 

@@ -1,18 +1,18 @@
 /** Runs the function of a routine once, and notes how it has ended. The handler and each try of a step do that. */
 
-import { routineRefusals } from '../billing/refusals.js';
-import { RetryLater } from '../consuming/delays.js';
-import { classify, type Verdict } from '../consuming/verdicts.js';
-import { failureText, shorten } from './history/content.js';
+import { RetryLater } from '../core/work/delays.js';
+import { routineRefusals } from '../core/work/refusals.js';
+import { Interrupted, type Region, regions } from '../core/work/regions.js';
+import { classify, type Verdict } from '../core/work/verdicts.js';
 import { findUnread } from './engine/early-errors.js';
 import { areLeftOver, doubt, findCauses, releaseLastKept } from './engine/passing-errors.js';
-import { beginPolls, undoPolls } from './state/polls.js';
-import { Interrupted, type Region, regions } from './state/regions.js';
-import { Restart } from './state/restarts.js';
-import { type Execution, OTHER_JOBS, type Routine, routines } from './state/routines.js';
+import { waitForTurn } from './engine/turns.js';
+import { failureText, shorten } from './history/content.js';
 import { HANDLER } from './history/rules.js';
 import { LOGGED_CHARACTERS } from './history/store.js';
-import { waitForTurn } from './engine/turns.js';
+import { beginPolls, undoPolls } from './state/polls.js';
+import { Restart } from './state/restarts.js';
+import { type Execution, OTHER_JOBS, type Routine, routines } from './state/routines.js';
 
 /** Returns whether an error is a wait or a refusal. Recording it would make every replay throw it again. */
 export function endsAttempt(error: unknown): boolean {

@@ -1,13 +1,13 @@
 /** Replays a wait for a message, receives one, or pauses for it. */
 
-import { DELAY_MS_MAX } from '../../durations.js';
-import { replayOr } from './flows.js';
+import { DELAY_MS_MAX } from '../config/durations.js';
 import { refuseIfEnded } from './engine/gate.js';
-import type { Routine } from './state/routines.js';
-import type { Body, HistoryRecord } from './history/rules.js';
-import type { Fields, JobMessage } from './history/store.js';
 import { receiveNext } from './engine/stored-values.js';
 import { letReplaysFinish } from './engine/turns.js';
+import { replayOr } from './flows.js';
+import type { Body, HistoryRecord } from './history/rules.js';
+import type { Fields, JobMessage } from './history/store.js';
+import type { Routine } from './state/routines.js';
 
 const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead
 

@@ -8,10 +8,23 @@
  * and the cluster finds it from the run that reserves.
  */
 
-import { type Abortable, checkCount, checkName, checkOptions, type Moment, show, timestamp } from '../arguments.js';
+import {
+  type Abortable,
+  checkCount,
+  checkName,
+  checkOptions,
+  type Moment,
+  show,
+  timestamp,
+} from '../config/arguments.js';
+import { checkKey, keyOption, type LimitKey } from '../core/resources/limit-keys.js';
+import { type Budget, isSplit, putByName, withBudget } from '../core/resources/lookup.js';
+import { remove, update } from '../core/resources/resource-settings.js';
+import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../core/runtime/money.js';
+import type { Space } from '../core/session/space.js';
+import type { ResponseOf, Wire } from '../core/transport/routes.js';
 import { ConfigError, NotFoundError } from '../errors.js';
-import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../money.js';
-import { reserve } from '../operations/billing/budgets.js';
+import { reserve } from '../limits/billing/budgets.js';
 import {
   BUDGET_OPTIONS,
   type BudgetChanges,
@@ -20,18 +33,8 @@ import {
   type BudgetPeriod,
   changedFields,
   limitField,
-} from '../operations/billing/settings.js';
-import {
-  readReport,
-  type SpendingOptions,
-  type SpendingReport,
-  type SpendingRow,
-} from '../operations/billing/spending.js';
-import { checkKey, keyOption, type LimitKey } from '../operations/limit-keys.js';
-import { type Budget, isSplit, putByName, withBudget } from '../operations/lookup.js';
-import { remove, update } from '../operations/resource-settings.js';
-import type { Space } from '../session/space.js';
-import type { ResponseOf, Wire } from '../transport/routes.js';
+} from '../limits/billing/settings.js';
+import { readReport, type SpendingOptions, type SpendingReport, type SpendingRow } from '../runs/spending.js';
 
 const KEYS_PAGE = 1000;
 const BALANCE_FIELDS = ['available', 'availableMinor', 'spentMinor', 'reservedMinor'] as const;

@@ -1,11 +1,11 @@
 /** A claim is a distributed lock: exclusive ownership of a key within a run, under a lease that the client renews. */
 
-import { type Abortable, checkMs, checkOptions, checkWork } from '../arguments.js';
 import { hasCode } from '../codes.js';
-import { acquire, type Acquisition, type Resource } from '../operations/acquire.js';
-import { isOverdue } from '../operations/overdue-leases.js';
-import type { Space } from '../session/space.js';
-import { operation, type Wire } from '../transport/routes.js';
+import { type Abortable, checkMs, checkOptions, checkWork } from '../config/arguments.js';
+import type { Space } from '../core/session/space.js';
+import { operation, type Wire } from '../core/transport/routes.js';
+import { acquire, type Acquisition, type Resource } from '../limits/acquire.js';
+import { isOverdue } from '../limits/overdue-leases.js';
 import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
 
 export interface ClaimOptions extends Abortable {

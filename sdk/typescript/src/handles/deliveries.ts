@@ -1,11 +1,11 @@
 /** A delivery is one attempt at a message or task. The worker holds it under a lease, then completes or fails it. */
 
-import { checkOptions, checkWork } from '../arguments.js';
-import { ignoreLoss } from '../operations/background-retry.js';
-import { watchCancellation } from '../operations/consuming/cancellations.js';
-import type { LeasedMessage } from '../operations/consuming/deliveries.js';
-import { holding } from '../operations/deadlocks/waits.js';
-import { copyPayload } from '../operations/payloads.js';
+import { checkOptions, checkWork } from '../config/arguments.js';
+import { ignoreLoss } from '../core/session/background-retry.js';
+import { copyPayload } from '../core/values/payloads.js';
+import { holding } from '../core/waits/deadlocks/waits.js';
+import { watchCancellation } from '../core/work/cancellations.js';
+import type { LeasedMessage } from '../core/work/deliveries.js';
 import { LeaseView } from './leases.js';
 import type { TaskTicket } from './tasks.js';
 

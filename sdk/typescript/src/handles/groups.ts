@@ -5,13 +5,13 @@
  * workers in the parent run receive its tasks with `includeDescendants`.
  */
 
-import { checkOptions, type Moment, timestamp } from '../arguments.js';
+import { checkOptions, type Moment, timestamp } from '../config/arguments.js';
+import { mailboxIdOf } from '../core/resources/lookup.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { waiting } from '../core/waits/deadlocks/waits.js';
+import { type Poll, pollWhile, startWait, type WaitOptions } from '../core/waits/long-poll.js';
 import { TimeoutError } from '../errors.js';
-import { waiting } from '../operations/deadlocks/waits.js';
-import { type Poll, pollWhile, startWait, type WaitOptions } from '../operations/long-poll.js';
-import { mailboxIdOf } from '../operations/lookup.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
 import { TASK_OPTIONS, taskFields, type TaskOptions, TaskTicket } from './tasks.js';
 
 export type GroupStatus = Wire<'GroupView'>;

@@ -1,12 +1,12 @@
 /** The members that claims, pool slots and deliveries share. */
 
-import { checkCount, show } from '../arguments.js';
+import { checkCount, show } from '../config/arguments.js';
+import type { Lease } from '../core/leases/lease.js';
+import { onAbort } from '../core/runtime/signals.js';
+import { holding } from '../core/waits/deadlocks/waits.js';
+import { interruptible, regions, untilInterrupted } from '../core/work/regions.js';
 import { ConfigError } from '../errors.js';
-import type { Lease } from '../leases/lease.js';
-import type { Acquisition } from '../operations/acquire.js';
-import { holding } from '../operations/deadlocks/waits.js';
-import { interruptible, regions, untilInterrupted } from '../operations/durable/state/regions.js';
-import { onAbort } from '../runtime/signals.js';
+import type { Acquisition } from '../limits/acquire.js';
 
 export function checkLeaseSeconds(leaseSeconds: number | undefined): number | undefined {
   return leaseSeconds === undefined ? undefined : checkCount(leaseSeconds, 'leaseSeconds', 1, 3600);

@@ -14,21 +14,21 @@ import {
   checkWork,
   type Moment,
   timestamp,
-} from '../arguments.js';
-import { type Duration, timeoutMs } from '../durations.js';
+} from '../config/arguments.js';
+import { type Duration, timeoutMs } from '../config/durations.js';
+import { describeRef, mailboxIdOf, type ResourceRef } from '../core/resources/lookup.js';
+import { setPaused, update } from '../core/resources/resource-settings.js';
+import { errorReport } from '../core/runtime/log.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { copyPayload } from '../core/values/payloads.js';
+import { HOLD_MS } from '../core/waits/long-poll.js';
+import type { CallTracker } from '../core/work/call-tracking.js';
+import type { LeasedMessage } from '../core/work/deliveries.js';
+import { classify } from '../core/work/verdicts.js';
 import { ConflictError } from '../errors.js';
-import type { CallTracker } from '../operations/call-tracking.js';
-import { Consumer } from '../operations/consuming/consumer.js';
-import { classify } from '../operations/consuming/verdicts.js';
-import type { LeasedMessage } from '../operations/consuming/deliveries.js';
-import { receive } from '../operations/consuming/receive.js';
-import { HOLD_MS } from '../operations/long-poll.js';
-import { describeRef, mailboxIdOf, type ResourceRef } from '../operations/lookup.js';
-import { copyPayload } from '../operations/payloads.js';
-import { setPaused, update } from '../operations/resource-settings.js';
-import { errorReport } from '../runtime/log.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { Consumer } from '../queues/worker/consumer.js';
+import { receive } from '../queues/worker/receive.js';
 import { type AdmittedWork, Delivery, runAndComplete } from './deliveries.js';
 import { checkLeaseSeconds } from './leases.js';
 import { TASK_OPTIONS, taskFields, type TaskOptions, type TaskRequirements, TaskTicket } from './tasks.js';

@@ -1,14 +1,14 @@
 /** A pool (`permit` in the HTTP API) is a distributed semaphore, shared by all workers in a space. */
 
-import { type Abortable, checkCount, checkMs, checkOptions, checkWork } from '../arguments.js';
 import { hasCode } from '../codes.js';
-import { acquire, type Acquisition } from '../operations/acquire.js';
-import { poolSlots } from '../operations/capacity/pools.js';
-import { type Keyed, keyOption } from '../operations/limit-keys.js';
-import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
-import { remove, update } from '../operations/resource-settings.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { type Abortable, checkCount, checkMs, checkOptions, checkWork } from '../config/arguments.js';
+import { type Keyed, keyOption } from '../core/resources/limit-keys.js';
+import { describeRef, type ResourceRef, withId } from '../core/resources/lookup.js';
+import { remove, update } from '../core/resources/resource-settings.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { acquire, type Acquisition } from '../limits/acquire.js';
+import { poolSlots } from '../limits/capacity/pools.js';
 import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
 
 export type PoolSettings = Wire<'PoolDeclared'>;

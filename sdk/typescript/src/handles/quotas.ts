@@ -1,15 +1,15 @@
 /** A quota (`allowance` in the HTTP API) is a rate limit shared by all workers in a space. */
 
-import { type Abortable, checkCount, checkMs, checkOptions } from '../arguments.js';
 import { hasCode } from '../codes.js';
+import { type Abortable, checkCount, checkMs, checkOptions } from '../config/arguments.js';
+import { type Keyed, keyOption, withKey } from '../core/resources/limit-keys.js';
+import { describeRef, type QuotaMode, type ResourceRef, withId } from '../core/resources/lookup.js';
+import { remove, update } from '../core/resources/resource-settings.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { currentJob } from '../core/work/job-context.js';
 import { TimeoutError } from '../errors.js';
-import { waitAndTake } from '../operations/capacity/quotas.js';
-import { currentJob } from '../operations/job-context.js';
-import { type Keyed, keyOption, withKey } from '../operations/limit-keys.js';
-import { describeRef, type QuotaMode, type ResourceRef, withId } from '../operations/lookup.js';
-import { remove, update } from '../operations/resource-settings.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { waitAndTake } from '../limits/capacity/quotas.js';
 
 export type QuotaSettings = Wire<'AllowanceSettings'>;
 export type QuotaStatus = Wire<'AllowanceView'>;

@@ -1,14 +1,15 @@
 /** A run (`scope` in the HTTP API) is one execution of a swarm. Runs form a tree, and ending one ends its descendants. */
 
-import { checkOptions, type Moment, show, timestamp } from '../arguments.js';
-import { type Duration, durationMs } from '../durations.js';
+import { checkOptions, type Moment, show, timestamp } from '../config/arguments.js';
+import { type Duration, durationMs } from '../config/durations.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
 import { ConfigError } from '../errors.js';
-import { joinRun } from '../operations/named-runs.js';
-import { purgeEnded, type PurgeOptions, purgeRun } from '../operations/purges.js';
-import { childFields, type ChildIdentity } from '../operations/runs.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { BarriersAPI } from './barriers.js';
+import { BarriersAPI } from '../runs/barriers.js';
+import { childFields, type ChildIdentity } from '../runs/child-fields.js';
+import { joinRun } from '../runs/named-runs.js';
+import { purgeEnded, type PurgeOptions, purgeRun } from '../runs/purges.js';
+import { TimersAPI } from '../runs/timers.js';
 import { BudgetRef } from './budgets.js';
 import { ClaimRef } from './claims.js';
 import { GroupsAPI } from './groups.js';
@@ -16,7 +17,6 @@ import { MailboxRef } from './mailboxes.js';
 import { PoolRef } from './pools.js';
 import { AllowanceRef } from './quotas.js';
 import { TaskTicket } from './tasks.js';
-import { TimersAPI } from './timers.js';
 
 export type ScopeStatus = Wire<'ScopeView'>;
 export type PurgeResult = Wire<'PurgeView'>;

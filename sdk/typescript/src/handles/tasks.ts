@@ -1,13 +1,13 @@
 /** A task has one stored result, however many attempts it takes. A ticket is a handle for reading that result. */
 
-import { type Abortable, type Moment, show, timestamp } from '../arguments.js';
+import { type Abortable, type Moment, show, timestamp } from '../config/arguments.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { copyPayload } from '../core/values/payloads.js';
+import { waiting } from '../core/waits/deadlocks/waits.js';
+import { type WaitOptions, startWait } from '../core/waits/long-poll.js';
+import { isUnfinished, type Task, waitForTask } from '../core/waits/tasks.js';
 import { ConfigError, TimeoutError } from '../errors.js';
-import { waiting } from '../operations/deadlocks/waits.js';
-import { copyPayload } from '../operations/payloads.js';
-import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { type WaitOptions, startWait } from '../operations/long-poll.js';
 
 export type TaskStatus = Task;
 /** The pools, quotas and budgets that admission acquires atomically with a task. */

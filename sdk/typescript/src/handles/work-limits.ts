@@ -1,10 +1,10 @@
 /** A work limit caps the number of admitted, unfinished tasks that name it, in a run and its descendants. */
 
-import { checkOptions } from '../arguments.js';
 import { hasCode } from '../codes.js';
+import { checkOptions } from '../config/arguments.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
 import { ConflictError } from '../errors.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
 
 export type WorkLimit = Wire<'WorkLimitView'>;
 

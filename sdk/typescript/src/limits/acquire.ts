@@ -6,21 +6,30 @@
  */
 
 import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
+import type { Lease } from '../core/leases/lease.js';
+import {
+  clamp,
+  elapsedSince,
+  type Instant,
+  keepAlive,
+  now,
+  sleep,
+  startIoTimer,
+  uniform,
+} from '../core/runtime/clock.js';
+import { detach } from '../core/runtime/detached.js';
+import { debug } from '../core/runtime/log.js';
+import { abortable, type LinkedController, withController } from '../core/runtime/signals.js';
+import { timings } from '../core/runtime/timings.js';
+import { ignoreLoss, sendWithRetries } from '../core/session/background-retry.js';
+import type { Space } from '../core/session/space.js';
+import type { Operation, Wire } from '../core/transport/routes.js';
+import type { Reply, SendOptions } from '../core/transport/transport.js';
+import type { WaitTarget } from '../core/waits/deadlocks/reports.js';
+import { waiting } from '../core/waits/deadlocks/waits.js';
+import { HOLD_MS_MAX, pauseIfEarly } from '../core/waits/long-poll.js';
+import { callGraceMs, currentJob, duringAttempt, waiterFields } from '../core/work/job-context.js';
 import { AuthError, ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../errors.js';
-import type { Lease } from '../leases/lease.js';
-import { clamp, elapsedSince, type Instant, keepAlive, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
-import { detach } from '../runtime/detached.js';
-import { debug } from '../runtime/log.js';
-import { abortable, type LinkedController, withController } from '../runtime/signals.js';
-import { timings } from '../runtime/timings.js';
-import type { Space } from '../session/space.js';
-import type { Operation, Wire } from '../transport/routes.js';
-import type { Reply, SendOptions } from '../transport/transport.js';
-import { ignoreLoss, sendWithRetries } from './background-retry.js';
-import type { WaitTarget } from './deadlocks/reports.js';
-import { waiting } from './deadlocks/waits.js';
-import { callGraceMs, currentJob, duringAttempt, waiterFields } from './job-context.js';
-import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
 import { EXTENSION_MS } from './overdue-leases.js';
 
 const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls

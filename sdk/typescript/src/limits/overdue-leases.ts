@@ -4,7 +4,7 @@
  * The default timeouts suit a lease of 30 seconds. A stretched one blocks its resource for up to two minutes.
  */
 
-import { RENEW_SHARE, STRETCHED_SECONDS } from '../leases/duration.js';
+import { RENEW_SHARE, STRETCHED_SECONDS } from '../core/leases/duration.js';
 
 /** How long such a waiter waits before it looks at the holders again. */
 export const EXTENSION_MS = 10_000;

@@ -1,12 +1,12 @@
 /** The `slots`, `limit` and `budget` options of `queue`: the resources that admission acquires with each job. */
 
-import { checkCallback, checkCount, checkName, checkOptions } from '../arguments.js';
-import { type Amount, formatAmount, minorUnit, roundToMinor } from '../money.js';
-import type { Cost } from '../operations/billing/charges.js';
-import { getByName } from '../operations/lookup.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { parseReserve } from './budget.js';
+import { checkCallback, checkCount, checkName, checkOptions } from '../config/arguments.js';
+import { getByName } from '../core/resources/lookup.js';
+import { type Amount, formatAmount, minorUnit, roundToMinor } from '../core/runtime/money.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import type { Cost } from '../core/work/charges.js';
+import { parseReserve } from './billing/budget.js';
 
 /** The name of an existing pool or quota, alone for one unit or with a number of units. */
 export type UnitsOption = string | { name: string; units?: number };

@@ -1,12 +1,6 @@
 /** The `setup` verb: declares or updates a space's quotas, pools, budgets and queues in one place. */
 
-import { checkName, checkOptions, show } from '../arguments.js';
-import { ConfigError } from '../errors.js';
-import { isPlainObject } from '../json.js';
-import type { Amount } from '../money.js';
-import type { Kind, SettingsOf } from '../operations/lookup.js';
-import type { Space } from '../session/space.js';
-import { type OptionalBudget, parseBudget } from './budget-settings.js';
+import { checkName, checkOptions, show } from '../config/arguments.js';
 import {
   checkAttempts,
   declareNow,
@@ -15,7 +9,13 @@ import {
   limitSettings,
   type SlotsDeclaration,
   slotsSettings,
-} from './declarations.js';
+} from '../core/resources/declarations.js';
+import type { Kind, SettingsOf } from '../core/resources/lookup.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import type { Amount } from '../core/runtime/money.js';
+import type { Space } from '../core/session/space.js';
+import { ConfigError } from '../errors.js';
+import { type OptionalBudget, parseBudget } from './billing/budget-settings.js';
 import { Requirements, type UnitsOption } from './requirements.js';
 
 const HOOK_KINDS = { notify: 'NOTIFY', undo: 'UNDO', none: 'NONE' } as const;

@@ -1,12 +1,12 @@
 /** Meters a call by hand, for a provider whose client does not use `fetch` or whose API the meter does not know. */
 
-import { type Abortable, checkCount, checkOptions } from '../arguments.js';
-import { type Duration, durationMs } from '../durations.js';
+import { type Abortable, checkCount, checkOptions } from '../config/arguments.js';
+import { type Duration, durationMs } from '../config/durations.js';
+import { type Amount, parseAmount } from '../core/runtime/money.js';
+import { untilInterrupted } from '../core/work/regions.js';
 import { ConfigError } from '../errors.js';
-import { type Amount, parseAmount } from '../money.js';
-import { untilInterrupted } from '../operations/durable/state/regions.js';
+import type { Ticket } from './accounts/ticket.js';
 import { wasNotSent } from './refusals.js';
-import type { Ticket } from './ticket.js';
 import { NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
 export interface MeteredCallOptions extends Abortable {

@@ -7,10 +7,10 @@ import { createServer, type IncomingMessage, type ServerResponse } from 'node:ht
 import type { AddressInfo } from 'node:net';
 import { unescape } from 'node:querystring';
 import { isTransient, refusalOf } from '../codes.js';
+import { untilInterrupted } from '../core/work/regions.js';
+import { outsideHistory } from '../durable/state/routines.js';
 import { BudgetExceededError, LeaseLostError, type RunstateError, StoppedError, TimeoutError } from '../errors.js';
-import { untilInterrupted } from '../operations/durable/state/regions.js';
-import { outsideHistory } from '../operations/durable/state/routines.js';
-import type { Accountant } from './accounting.js';
+import type { Accountant } from './accounts/accounting.js';
 import { at } from './formats/fields.js';
 import { isPaidPost } from './paid.js';
 import { apiOf, isSigned } from './requests.js';

@@ -1,24 +1,24 @@
 /** `Meter`, which shares an LLM provider's limits and a dollar budget among workers. */
 
-import { checkCallback, checkCount, checkName, checkOptions, checkWork, show } from '../arguments.js';
 import { defaultClient, Runstate } from '../client.js';
-import { type Duration, timeoutMs } from '../durations.js';
+import { checkCallback, checkCount, checkName, checkOptions, checkWork, show } from '../config/arguments.js';
+import { type Duration, timeoutMs } from '../config/durations.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import type { Amount } from '../core/runtime/money.js';
+import { currentJob } from '../core/work/job-context.js';
+import { interruptible } from '../core/work/regions.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
-import { isPlainObject } from '../json.js';
-import type { Amount } from '../money.js';
-import { interruptible } from '../operations/durable/state/regions.js';
-import { currentJob } from '../operations/job-context.js';
-import { Accountant } from './accounting.js';
+import { Accountant } from './accounts/accounting.js';
+import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './accounts/limits.js';
+import { defaultTimeoutMs, type FetchSettings, meteredFetch } from './adapters/fetch.js';
+import { forwardingFetch } from './adapters/forwarding.js';
+import { instrument, uninstrument } from './adapters/instrument.js';
+import { hookLangChain } from './adapters/langchain.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
 import { type ProviderUrls, withEndpoint } from './endpoint.js';
-import type { TokenEstimate } from './estimates.js';
-import { defaultTimeoutMs, type FetchSettings, meteredFetch } from './fetch.js';
-import { forwardingFetch } from './forwarding.js';
-import { instrument, uninstrument } from './instrument.js';
-import { hookLangChain } from './langchain.js';
-import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { sendingFor } from './nesting.js';
-import { Prices, type PricesEntry } from './prices.js';
+import type { TokenEstimate } from './pricing/estimates.js';
+import { Prices, type PricesEntry } from './pricing/prices.js';
 import { unsent } from './refusals.js';
 
 const OPTIONS = [

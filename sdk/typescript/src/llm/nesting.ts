@@ -1,8 +1,8 @@
 /** Marks the code that sends a call for a meter, so that `Meter.instrument` does not charge that call again. */
 
 import type { AsyncLocalStorage } from 'node:async_hooks';
-import { callStorage } from '../runtime/call-state.js';
-import type { Accountant } from './accounting.js';
+import { callStorage } from '../core/runtime/call-state.js';
+import type { Accountant } from './accounts/accounting.js';
 
 export interface Sender {
   accountant: Accountant;

@@ -7,8 +7,8 @@
  */
 
 import { refusalOf, refusals } from '../codes.js';
+import { failingJob } from '../durable/state/refusing.js';
 import * as errors from '../errors.js';
-import { failingJob } from '../operations/durable/state/refusing.js';
 import type { Api } from './usage.js';
 
 /**

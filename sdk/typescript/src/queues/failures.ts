@@ -1,10 +1,10 @@
 /** What a failure hook gets, and the handler that reads it. The input of a hook's job is only an ID. */
 
-import { ConfigError, NonRetryableError, NotFoundError } from '../../errors.js';
-import type { AnyFunction } from '../../operations/call-tracking.js';
-import { routines } from '../../operations/durable/state/routines.js';
-import { unpack } from '../../operations/payloads.js';
-import { readStepsToUndo, type StepToUndo } from '../job-steps.js';
+import { unpack } from '../core/values/payloads.js';
+import type { AnyFunction } from '../core/work/call-tracking.js';
+import { routines } from '../durable/state/routines.js';
+import { ConfigError, NonRetryableError, NotFoundError } from '../errors.js';
+import { readStepsToUndo, type StepToUndo } from './jobs/job-steps.js';
 
 /** The cluster submits the jobs of all hooks in the run of this name. */
 export const HOOKS_RUN = 'runstate.hooks';

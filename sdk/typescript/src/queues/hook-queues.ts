@@ -1,10 +1,10 @@
 /** Defines the queue of a failure hook. */
 
-import { show } from '../../arguments.js';
-import { ConfigError } from '../../errors.js';
-import { isPlainObject } from '../../json.js';
-import type { AnyFunction } from '../../operations/call-tracking.js';
-import { checkFunction } from '../wrapper.js';
+import { show } from '../config/arguments.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import type { AnyFunction } from '../core/work/call-tracking.js';
+import { ConfigError } from '../errors.js';
+import { checkFunction } from '../limits/calls/wrapper.js';
 import { hookHandler } from './failures.js';
 
 const SUFFIX = '.on_failure'; // the cluster derives the same name

@@ -11,13 +11,13 @@
  */
 
 import { randomBytes } from 'node:crypto';
-import { show } from '../../arguments.js';
-import { ConfigError, ConflictError, StoppedError } from '../../errors.js';
-import { KEY_CHARACTERS } from '../../keys.js';
-import { callStorage } from '../../runtime/call-state.js';
-import type { Wire } from '../../transport/routes.js';
-import type { Run } from '../runs.js';
-import { type Counts, increment, countCall } from '../senders.js';
+import { show } from '../config/arguments.js';
+import { KEY_CHARACTERS } from '../core/identity/keys.js';
+import { callStorage } from '../core/runtime/call-state.js';
+import type { Wire } from '../core/transport/routes.js';
+import { ConfigError, ConflictError, StoppedError } from '../errors.js';
+import type { Run } from '../runs/run.js';
+import { type Counts, increment, countCall } from '../runs/senders.js';
 
 const SUFFIX_CHARACTERS = 16;
 const SHARED_STATES = ['PENDING', 'RUNNING', 'FAILED']; // in which an equal input gets a job in a run with a key

@@ -4,16 +4,16 @@
  * A worker also stores them with the queue. The cluster then completes or refuses the jobs of a producer without the handler.
  */
 
-import { checkCallback, checkCount, show } from '../../arguments.js';
-import type { Duration } from '../../durations.js';
-import { ConfigError } from '../../errors.js';
-import { checkKey, hashArguments } from '../../keys.js';
-import type { LeasedMessage, Message } from '../../operations/consuming/deliveries.js';
-import { currentJob } from '../../operations/job-context.js';
-import { isReference, pack, type Packed } from '../../operations/payloads.js';
-import type { Space } from '../../session/space.js';
-import type { BodyOf, Wire } from '../../transport/routes.js';
-import { ttlMs } from '../declarations.js';
+import { checkCallback, checkCount, show } from '../config/arguments.js';
+import type { Duration } from '../config/durations.js';
+import { checkKey, hashArguments } from '../core/identity/keys.js';
+import { ttlMs } from '../core/resources/declarations.js';
+import type { Space } from '../core/session/space.js';
+import type { BodyOf, Wire } from '../core/transport/routes.js';
+import { isReference, pack, type Packed } from '../core/values/payloads.js';
+import type { LeasedMessage, Message } from '../core/work/deliveries.js';
+import { currentJob } from '../core/work/job-context.js';
+import { ConfigError } from '../errors.js';
 
 const LABEL_CHARACTERS = 120;
 const PARTITION_CHARACTERS = 256;

@@ -7,23 +7,31 @@
  */
 
 import { randomUUID } from 'node:crypto';
-import { type Abortable, checkCount, checkName, checkOptions, show } from '../../arguments.js';
-import { outageGraceMs } from '../../config.js';
-import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.js';
-import { ConfigError, StoppedError } from '../../errors.js';
-import type { AnyFunction } from '../../operations/call-tracking.js';
-import { traceSend } from '../../operations/consuming/tracing.js';
-import { interruptible } from '../../operations/durable/state/regions.js';
-import type { ExecutionSettings } from '../../operations/durable/state/routines.js';
-import { writePrepared } from '../../operations/durable/engine/stored-values.js';
-import { toolPattern } from '../../operations/durable/warnings/tools.js';
-import { callingJob, currentJob, duringAttempt } from '../../operations/job-context.js';
-import { retryWhileBusy } from '../../session/batch.js';
-import { parseChoice, type StreamContent } from '../../operations/streams/choices.js';
-import type { Space } from '../../session/space.js';
-import { currentRun, followsUse } from '../current-run.js';
-import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../declarations.js';
-import { sendJobAsStep } from '../implicit-steps.js';
+import { type Abortable, checkCount, checkName, checkOptions, show } from '../config/arguments.js';
+import { outageGraceMs } from '../config/config.js';
+import { delayMs, type Duration, durationMs, timeoutMs } from '../config/durations.js';
+import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../core/resources/declarations.js';
+import { retryWhileBusy } from '../core/session/batch.js';
+import type { Space } from '../core/session/space.js';
+import type { AnyFunction } from '../core/work/call-tracking.js';
+import { callingJob, currentJob, duringAttempt } from '../core/work/job-context.js';
+import { interruptible } from '../core/work/regions.js';
+import { traceSend } from '../core/work/tracing.js';
+import { writePrepared } from '../durable/engine/stored-values.js';
+import type { ExecutionSettings } from '../durable/state/routines.js';
+import { toolPattern } from '../durable/warnings/tools.js';
+import { ConfigError, StoppedError } from '../errors.js';
+import { checkFunction } from '../limits/calls/wrapper.js';
+import { type RequirementOptions, Requirements } from '../limits/requirements.js';
+import { currentRun, followsUse } from '../runs/current-run.js';
+import { sendJobAsStep } from '../runs/implicit-steps.js';
+import { Run } from '../runs/run.js';
+import { parseChoice, type StreamContent } from '../streams/choices.js';
+import { type Failure, HOOKS_RUN } from './failures.js';
+import { gather, type GatherOptions } from './gather/gather.js';
+import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
+import { checkSendKey, KeyChoice, type Submitted } from './job-keys.js';
+import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } from './jobs/failed-jobs.js';
 import {
   type Address,
   Job,
@@ -32,21 +40,13 @@ import {
   questionOf,
   type ResultOptions,
   type TaskFailedError,
-} from '../jobs.js';
-import { listQuestions, type QuestionsOptions } from '../questions.js';
-import { type RequirementOptions, Requirements } from '../requirements.js';
-import { Run } from '../runs.js';
-import { type RunOf, Within } from '../within.js';
-import { checkFunction } from '../wrapper.js';
-import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } from './failed-jobs.js';
-import { type Failure, HOOKS_RUN } from './failures.js';
-import { gather, type GatherOptions } from './gather.js';
-import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
-import { checkSendKey, KeyChoice, type Submitted } from './job-keys.js';
+} from './jobs/job.js';
+import { listQuestions, type QuestionsOptions } from './jobs/question-rows.js';
+import { listWaiting, type WaitingJob, type WaitingOptions } from './jobs/waiting-jobs.js';
+import { type RunOf, Within } from './jobs/within.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
-import { listWaiting, type WaitingJob, type WaitingOptions } from './waiting-jobs.js';
 
 const REPLAY_SECONDS = 30;
 const KEPT_AFTER_TTL_MS = 15 * 60_000; // for which the cluster keeps a job whose TTL has passed

@@ -1,12 +1,12 @@
 /** The queues that have a handler, and what a new definition of one changes for the workers that are running. */
 
 import { isDeepStrictEqual } from 'node:util';
-import { isList, show } from '../../arguments.js';
-import { ConfigError } from '../../errors.js';
-import { failingJob } from '../../operations/durable/state/refusing.js';
-import type { Session } from '../../session/session.js';
-import type { Address } from '../jobs.js';
-import { define, type Definition } from '../once-keys.js';
+import { isList, show } from '../config/arguments.js';
+import type { Session } from '../core/session/session.js';
+import { failingJob } from '../durable/state/refusing.js';
+import { ConfigError } from '../errors.js';
+import { define, type Definition } from '../limits/once/call-keys.js';
+import type { Address } from './jobs/job.js';
 import { definitionOf, type Queue, type QueueDefinition } from './queue.js';
 
 const withHandlers = new WeakMap<Session, QueueDefinition[]>();

@@ -1,9 +1,9 @@
 /** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
 
-import { checkOptions, isTemporal, show } from '../../arguments.js';
-import { delayMs, type Duration, timeoutMs } from '../../durations.js';
-import { ConfigError } from '../../errors.js';
-import { uniform } from '../../runtime/clock.js';
+import { checkOptions, isTemporal, show } from '../config/arguments.js';
+import { delayMs, type Duration, timeoutMs } from '../config/durations.js';
+import { uniform } from '../core/runtime/clock.js';
+import { ConfigError } from '../errors.js';
 
 /** Exponential backoff between the attempts of a job. */
 export interface Backoff {

@@ -1,12 +1,12 @@
 /** `Queue.schedule` and `Queue.unschedule`: timers with which the cluster itself sends a queue's jobs. */
 
-import { type Abortable, checkName, checkOptions, show } from '../../arguments.js';
-import { type Duration, durationMs } from '../../durations.js';
-import { ConfigError } from '../../errors.js';
-import { writePrepared } from '../../operations/durable/engine/stored-values.js';
-import { currentRun } from '../current-run.js';
-import type { Address } from '../jobs.js';
-import type { Run } from '../runs.js';
+import { type Abortable, checkName, checkOptions, show } from '../config/arguments.js';
+import { type Duration, durationMs } from '../config/durations.js';
+import { writePrepared } from '../durable/engine/stored-values.js';
+import { ConfigError } from '../errors.js';
+import { currentRun } from '../runs/current-run.js';
+import type { Run } from '../runs/run.js';
+import type { Address } from './jobs/job.js';
 import type { JobSettings } from './options.js';
 
 /** Pass either `cron` or `every`. */

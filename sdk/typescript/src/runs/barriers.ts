@@ -4,11 +4,11 @@
  * Each arrival has a key and counts once. Resetting a released barrier opens it for another round, called an epoch.
  */
 
-import { type Abortable, checkOptions } from '../arguments.js';
+import { type Abortable, checkOptions } from '../config/arguments.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { type Poll, pollWhile, startWait, type WaitOptions } from '../core/waits/long-poll.js';
 import { BarrierCancelledError, TimeoutError } from '../errors.js';
-import { type Poll, pollWhile, startWait, type WaitOptions } from '../operations/long-poll.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
 
 export type BarrierStatus = Wire<'BarrierView'>;
 

@@ -1,9 +1,9 @@
 /** Validates the key and the tags of a child run, for both handles and verbs. */
 
-import { show } from '../arguments.js';
+import { show } from '../config/arguments.js';
+import { checkKey } from '../core/resources/limit-keys.js';
+import { isPlainObject } from '../core/runtime/json.js';
 import { ConfigError } from '../errors.js';
-import { isPlainObject } from '../json.js';
-import { checkKey } from './limit-keys.js';
 
 const TAGS_MAX = 8;
 const TAG_NAME = /^[\w.-]{1,64}$/;

@@ -1,10 +1,10 @@
 /** The current run, which `use` sets for the verbs of every client that is not bound to a run. */
 
+import { outsideCalls } from '../core/runtime/call-state.js';
+import { isSameSpace, type Space } from '../core/session/space.js';
+import { currentJob } from '../core/work/job-context.js';
 import { ConfigError } from '../errors.js';
-import { currentJob } from '../operations/job-context.js';
-import { outsideCalls } from '../runtime/call-state.js';
-import { isSameSpace, type Space } from '../session/space.js';
-import { type Run, usedRun } from './runs.js';
+import { type Run, usedRun } from './run.js';
 
 /** Returns whether the caller is in a job or under `use`. */
 export function hasJobOrRun(): boolean {

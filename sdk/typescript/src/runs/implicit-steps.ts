@@ -1,13 +1,13 @@
 /** Makes the SDK's own requests so that a replay does not repeat them. Sending a job or a message is a step for that. */
 
-import { parse } from '../json.js';
-import { hashArguments } from '../keys.js';
-import { runStep, type Step } from '../operations/durable/flows.js';
-import type { Facts } from '../operations/durable/history/facts.js';
-import { interruptible } from '../operations/durable/state/regions.js';
-import { routines } from '../operations/durable/state/routines.js';
+import { hashArguments } from '../core/identity/keys.js';
+import { parse } from '../core/runtime/json.js';
+import { interruptible } from '../core/work/regions.js';
+import { runStep, type Step } from '../durable/flows.js';
+import type { Facts } from '../durable/history/facts.js';
+import { routines } from '../durable/state/routines.js';
 import { place } from './placement.js';
-import type { Run } from './runs.js';
+import type { Run } from './run.js';
 
 /**
  * `send` returns JSON. In a step, it gets a key with which the cluster recognizes a repetition.

@@ -1,9 +1,9 @@
 /** Joins a run by its name, for both handles and verbs. */
 
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { failingJob } from '../durable/state/refusing.js';
 import { NotFoundError } from '../errors.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { failingJob } from './durable/state/refusing.js';
 
 const RUN_ID = /^scp_[0-9a-f]{20}$/;
 

@@ -6,15 +6,15 @@
  * Where it can only suspect that they have lost theirs, it warns.
  */
 
+import { alreadyDeclared } from '../core/resources/declarations.js';
+import type { Budget, Named } from '../core/resources/lookup.js';
+import { callStorage } from '../core/runtime/call-state.js';
+import { currentJob } from '../core/work/job-context.js';
+import { markFinal } from '../core/work/verdicts.js';
+import { type Execution, runningAttempts } from '../durable/state/routines.js';
 import { ConfigError, NonRetryableError } from '../errors.js';
-import { markFinal } from '../operations/consuming/verdicts.js';
-import { type Execution, runningAttempts } from '../operations/durable/state/routines.js';
-import { currentJob } from '../operations/job-context.js';
-import { callStorage } from '../runtime/call-state.js';
 import { followsUse, hasJobOrRun } from './current-run.js';
-import { alreadyDeclared } from './declarations.js';
-import { type Run, usedRun } from './runs.js';
-import type { Budget, Named } from '../operations/lookup.js';
+import { type Run, usedRun } from './run.js';
 
 const REMEDY =
   "If a queue or a framework's runtime does this work for a job, create that inside the handler, or pass it the work " +

@@ -9,16 +9,16 @@
  */
 
 import { isDeepStrictEqual } from 'node:util';
+import { hashArguments } from '../core/identity/keys.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { Interrupted } from '../core/work/regions.js';
+import { classify } from '../core/work/verdicts.js';
+import type { HistoryRecord } from '../durable/history/rules.js';
+import type { Store } from '../durable/history/store.js';
+import { type Routine, routines } from '../durable/state/routines.js';
 import { ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError } from '../errors.js';
-import { hashArguments } from '../keys.js';
-import { classify } from '../operations/consuming/verdicts.js';
-import { Interrupted } from '../operations/durable/state/regions.js';
-import { type Routine, routines } from '../operations/durable/state/routines.js';
-import type { HistoryRecord } from '../operations/durable/history/rules.js';
-import type { Store } from '../operations/durable/history/store.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { Run } from './runs.js';
+import { Run } from './run.js';
 
 const MARKER_NAME = 'replay marker';
 

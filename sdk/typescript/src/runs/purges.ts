@@ -1,10 +1,10 @@
 /** Purges ended runs, and waits until their storage is free. */
 
+import { isPlainObject } from '../core/runtime/json.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { type Poll, pollWhile } from '../core/waits/long-poll.js';
 import { ConflictError, NotFoundError } from '../errors.js';
-import { isPlainObject } from '../json.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { type Poll, pollWhile } from './long-poll.js';
 
 type Purge = Wire<'PurgeView'>;
 

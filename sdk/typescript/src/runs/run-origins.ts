@@ -1,13 +1,13 @@
 /** The ways to get a run: by its name, by its ID, or as a child. Validates their options and sends their requests. */
 
-import { checkName, checkOptions, show } from '../arguments.js';
-import { type Duration, durationMs } from '../durations.js';
+import { checkName, checkOptions, show } from '../config/arguments.js';
+import { type Duration, durationMs } from '../config/durations.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
 import { ConfigError, NotFoundError } from '../errors.js';
-import { isPlainObject } from '../json.js';
-import { joinRun } from '../operations/named-runs.js';
-import { type ChildIdentity, childFields, type ChildFields } from '../operations/runs.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { type ChildIdentity, childFields, type ChildFields } from './child-fields.js';
+import { joinRun } from './named-runs.js';
 
 export interface RunOptions {
   /** How long after its creation the run ends. It has no effect on a run that already exists. */

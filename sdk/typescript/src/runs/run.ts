@@ -7,22 +7,22 @@
 
 import { randomUUID } from 'node:crypto';
 import { isDeepStrictEqual } from 'node:util';
+import { hashArguments } from '../core/identity/keys.js';
+import { callStorage } from '../core/runtime/call-state.js';
+import { isChecking } from '../core/runtime/checking.js';
+import { sleep } from '../core/runtime/clock.js';
+import { detach } from '../core/runtime/detached.js';
+import { debug } from '../core/runtime/log.js';
+import { LinkedController } from '../core/runtime/signals.js';
+import { SingleFlightCache } from '../core/runtime/single-flight.js';
+import { timings } from '../core/runtime/timings.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { pollerOf } from '../core/work/cancellations.js';
+import { contexts, type RunInfo } from '../core/work/context.js';
+import { callingJob } from '../core/work/job-context.js';
 import { ConflictError, StoppedError } from '../errors.js';
-import { hashArguments } from '../keys.js';
-import { pollerOf } from '../operations/consuming/cancellations.js';
-import { callingJob } from '../operations/job-context.js';
-import { isMissingRun, type PurgeOptions, purgeRun } from '../operations/purges.js';
-import { callStorage } from '../runtime/call-state.js';
-import { isChecking } from '../runtime/checking.js';
-import { sleep } from '../runtime/clock.js';
-import { detach } from '../runtime/detached.js';
-import { debug } from '../runtime/log.js';
-import { LinkedController } from '../runtime/signals.js';
-import { SingleFlightCache } from '../runtime/single-flight.js';
-import { timings } from '../runtime/timings.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { contexts, type RunInfo } from './context.js';
+import { isMissingRun, type PurgeOptions, purgeRun } from './purges.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
 
 const WATCH_AFTER_SHARE = 0.2; // of the interval between reads; the run is joined by then, and most calls have ended

@@ -1,8 +1,8 @@
 /** Counts the calls of a job or a `once` function, so that each of its attempts gives a call the same identity. */
 
-import { hashArguments } from '../keys.js';
-import { currentJob } from '../operations/job-context.js';
-import { contexts } from './context.js';
+import { hashArguments } from '../core/identity/keys.js';
+import { contexts } from '../core/work/context.js';
+import { currentJob } from '../core/work/job-context.js';
 
 /** A number for each key of an input. */
 export type Counts = Map<string, number>;

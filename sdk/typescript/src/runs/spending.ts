@@ -1,12 +1,12 @@
 /** Reads all pages of a budget's spending as one report. */
 
-import { checkName, show } from '../../arguments.js';
-import { ConfigError, ConflictError, NotFoundError } from '../../errors.js';
-import { formatAmount, parseAmount } from '../../money.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import { type BudgetFields, putByName } from '../lookup.js';
-import { isMissingRun } from '../purges.js';
+import { checkName, show } from '../config/arguments.js';
+import { type BudgetFields, putByName } from '../core/resources/lookup.js';
+import { formatAmount, parseAmount } from '../core/runtime/money.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { ConfigError, ConflictError, NotFoundError } from '../errors.js';
+import { isMissingRun } from './purges.js';
 
 const PAGE_ROWS = 1000;
 const READS_MAX = 3;

@@ -5,7 +5,11 @@
  * later ones. Each firing of a recurring timer wakes the waiters that see it before it is acknowledged.
  */
 
-import { type Abortable, checkOptions, type Moment, timestamp } from '../arguments.js';
+import { type Abortable, checkOptions, type Moment, timestamp } from '../config/arguments.js';
+import { createOrUndo } from '../core/session/background-retry.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { type Poll, pollWhile, startWait, type WaitOptions } from '../core/waits/long-poll.js';
 import {
   ConfigError,
   ConflictError,
@@ -14,10 +18,6 @@ import {
   ScopeCancelledError,
   TimeoutError,
 } from '../errors.js';
-import { createOrUndo } from '../operations/background-retry.js';
-import { type Poll, pollWhile, startWait, type WaitOptions } from '../operations/long-poll.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
 
 export type TimerStatus = Wire<'TimerView'>;
 

@@ -1,5 +1,6 @@
 /** The `sleep` and `together` verbs: waits that belong to the run and survive a process restart. */
 
+import { hasCode } from '../codes.js';
 import {
   type Abortable,
   checkCount,
@@ -8,21 +9,20 @@ import {
   type Moment,
   NAME_CHARACTERS,
   timestamp,
-} from '../arguments.js';
-import { hasCode } from '../codes.js';
-import { type Duration, durationMs, timeoutMs } from '../durations.js';
+} from '../config/arguments.js';
+import { type Duration, durationMs, timeoutMs } from '../config/durations.js';
+import { hashArguments } from '../core/identity/keys.js';
+import { isChecking } from '../core/runtime/checking.js';
+import { now } from '../core/runtime/clock.js';
+import { currentJob } from '../core/work/job-context.js';
+import { routines } from '../durable/state/routines.js';
 import { ConfigError } from '../errors.js';
-import { BarriersAPI } from '../handles/barriers.js';
-import { TimerHandle } from '../handles/timers.js';
-import { hashArguments } from '../keys.js';
-import { routines } from '../operations/durable/state/routines.js';
-import { currentJob } from '../operations/job-context.js';
-import { isChecking } from '../runtime/checking.js';
-import { now } from '../runtime/clock.js';
+import { BarriersAPI } from './barriers.js';
 import { currentFacts, unlessRecorded } from './implicit-steps.js';
 import { homeOf } from './placement.js';
-import type { Run } from './runs.js';
+import type { Run } from './run.js';
 import { countCall } from './senders.js';
+import { TimerHandle } from './timers.js';
 
 export interface SleepOptions extends Abortable {
   /** The time to wake, instead of a duration. */

@@ -1,22 +1,22 @@
 /** The verbs of questions: a durable job calls `ask`, and any client finds its questions to answer them. */
 
-import { type Abortable, checkCallback, checkOptions } from '../../arguments.js';
-import { delayMs, type Duration } from '../../durations.js';
-import { ConfigError, ValidationError } from '../../errors.js';
-import { parse } from '../../json.js';
-import { CallTracker } from '../../operations/call-tracking.js';
-import { runQuestion } from '../../operations/durable/questions.js';
-import { interruptible } from '../../operations/durable/state/regions.js';
-import { type Execution, routines } from '../../operations/durable/state/routines.js';
-import type { HistoryRecord } from '../../operations/durable/history/rules.js';
-import { QUESTION_BYTES_MAX } from '../../operations/durable/history/store.js';
-import { payloadText } from '../../operations/payloads.js';
-import { contexts } from '../context.js';
-import { type Question, questionOf, withJob } from '../jobs.js';
-import { listQuestions, type QuestionsOptions, readQuestion } from '../questions.js';
-import type { Run } from '../runs.js';
-import { fakeRoutine } from './fake-job.js';
-import { refuseWait } from '../owners.js';
+import { type Abortable, checkCallback, checkOptions } from '../config/arguments.js';
+import { delayMs, type Duration } from '../config/durations.js';
+import { parse } from '../core/runtime/json.js';
+import { payloadText } from '../core/values/payloads.js';
+import { CallTracker } from '../core/work/call-tracking.js';
+import { contexts } from '../core/work/context.js';
+import { interruptible } from '../core/work/regions.js';
+import { fakeRoutine } from '../durable/fake-routine.js';
+import type { HistoryRecord } from '../durable/history/rules.js';
+import { QUESTION_BYTES_MAX } from '../durable/history/store.js';
+import { runQuestion } from '../durable/questions.js';
+import { type Execution, routines } from '../durable/state/routines.js';
+import { ConfigError, ValidationError } from '../errors.js';
+import { type Question, questionOf, withJob } from '../queues/jobs/job.js';
+import { listQuestions, type QuestionsOptions, readQuestion } from '../queues/jobs/question-rows.js';
+import { refuseWait } from '../runs/owners.js';
+import type { Run } from '../runs/run.js';
 
 export interface AskOptions {
   /** The maximum wait, up to 365 days. By default, there is no limit. */

@@ -1,11 +1,11 @@
 /** The context that an agent framework passes to a tool after its input. It identifies no step, and must not change in one. */
 
-import { ConfigError } from '../../errors.js';
-import { isPlainObject } from '../../json.js';
-import { hashArguments, WITH_TIMES } from '../../keys.js';
-import type { AnyFunction } from '../../operations/call-tracking.js';
-import type { Session } from '../../session/session.js';
-import { keyArguments } from '../wrapper.js';
+import { hashArguments, WITH_TIMES } from '../core/identity/keys.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import type { Session } from '../core/session/session.js';
+import type { AnyFunction } from '../core/work/call-tracking.js';
+import { ConfigError } from '../errors.js';
+import { keyArguments } from '../limits/calls/wrapper.js';
 
 const VALUES_MAX = 10_000; // that are compared, nearest first
 /** The paths of the properties that mark a framework's context, and of those that have the program's data. */

@@ -1,12 +1,12 @@
 /** `part`, which adds text of the program's own to a job's stream. */
 
-import { checkName, checkWork, show } from '../../arguments.js';
-import { ConfigError } from '../../errors.js';
-import { type Routine, routines } from '../../operations/durable/state/routines.js';
-import { currentJob } from '../../operations/job-context.js';
-import { unstreamed } from '../../operations/streams/choices.js';
-import type { Part } from '../../operations/streams/parts.js';
-import { warnIfUnstreamed } from '../owners.js';
+import { checkName, checkWork, show } from '../config/arguments.js';
+import { currentJob } from '../core/work/job-context.js';
+import { type Routine, routines } from '../durable/state/routines.js';
+import { ConfigError } from '../errors.js';
+import { warnIfUnstreamed } from '../runs/owners.js';
+import { unstreamed } from '../streams/choices.js';
+import type { Part } from '../streams/parts.js';
 
 const UNPRINTABLE = /[\p{Cc}\p{Zl}\p{Zp}\p{Cs}]/u; // controls, line breaks, lone surrogates
 

@@ -1,8 +1,8 @@
 /** Finds the traits of a step's call: hashes of the strings in the objects that its identity omits. */
 
-import { hashArguments } from '../../keys.js';
-import type { Traits } from '../../operations/durable/history/ties.js';
-import type { Routine } from '../../operations/durable/state/routines.js';
+import { hashArguments } from '../core/identity/keys.js';
+import type { Traits } from '../durable/history/ties.js';
+import type { Routine } from '../durable/state/routines.js';
 
 const TRAITS_MAX = 32; // of one object, nearest first
 const MEMBERS_MAX = 64;

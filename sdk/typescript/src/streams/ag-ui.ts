@@ -1,12 +1,12 @@
 /** AG-UI: one run, which brings the messages of its request up to date, and ends with the job or at its questions. */
 
-import { show } from '../../arguments.js';
-import { ConfigError } from '../../errors.js';
-import { isPlainObject, parse } from '../../json.js';
-import type { Row } from '../../operations/streams/subscriptions.js';
+import { show } from '../config/arguments.js';
+import { isPlainObject, parse } from '../core/runtime/json.js';
+import { ConfigError } from '../errors.js';
 import { type Message, Messages } from './ag-ui-messages.js';
 import { ChatEncoder, type ChatPart, type Chunk } from './chat-formats.js';
 import { type Ending, errorText, event } from './sse-formats.js';
+import type { Row } from './subscriptions.js';
 
 const QUIET_MS = 2000; // after which a message that has not ended gives way to the next
 

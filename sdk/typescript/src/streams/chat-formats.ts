@@ -5,8 +5,8 @@
  * repeats the whole text.
  */
 
-import type { Page, Row } from '../../operations/streams/subscriptions.js';
 import { Encoder, endingOf } from './sse-formats.js';
+import type { Page, Row } from './subscriptions.js';
 
 /** The data of one event. */
 export type Chunk = Record<string, unknown>;

@@ -1,9 +1,9 @@
 /** What a program has chosen to show in a job's stream. */
 
-import { checkFlag, checkOptions, show } from '../../arguments.js';
-import { ConfigError } from '../../errors.js';
-import { isPlainObject } from '../../json.js';
-import { callStorage } from '../../runtime/call-state.js';
+import { checkFlag, checkOptions, show } from '../config/arguments.js';
+import { callStorage } from '../core/runtime/call-state.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import { ConfigError } from '../errors.js';
 
 /** Set inside a step with `stream: false`. */
 export const unstreamed = callStorage<true>();

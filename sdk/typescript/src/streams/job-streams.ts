@@ -6,8 +6,8 @@
  */
 
 import { randomBytes } from 'node:crypto';
-import { hashArguments } from '../../keys.js';
-import type { Wire } from '../../transport/routes.js';
+import { hashArguments } from '../core/identity/keys.js';
+import type { Wire } from '../core/transport/routes.js';
 import { CallParts, shortName, type ShownTool } from './call-parts.js';
 import type { Choice } from './choices.js';
 import type { Outbox, PartId } from './outbox.js';

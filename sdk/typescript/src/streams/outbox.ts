@@ -5,15 +5,15 @@
  * so both may carry the same one. No record therefore waits for a batch, and a batch that fails loses nothing.
  */
 
-import { isTransient } from '../../codes.js';
-import { now, sleep } from '../../runtime/clock.js';
-import { detach } from '../../runtime/detached.js';
-import { debug, describeError } from '../../runtime/log.js';
-import { nextTurn } from '../../runtime/turns.js';
-import type { Connection } from '../../session/session.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import type { LeasedMessage } from '../consuming/deliveries.js';
+import { isTransient } from '../codes.js';
+import { now, sleep } from '../core/runtime/clock.js';
+import { detach } from '../core/runtime/detached.js';
+import { debug, describeError } from '../core/runtime/log.js';
+import { nextTurn } from '../core/runtime/turns.js';
+import type { Connection } from '../core/session/session.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import type { LeasedMessage } from '../core/work/deliveries.js';
 
 // These four are the cluster's limits. It counts code points or bytes, and a text has at least as many UTF-16 units
 // as the former and at most as many as the latter.

@@ -1,9 +1,9 @@
 /** The pieces that `Job.stream` yields. */
 
-import { type Abortable, checkFlag } from '../../arguments.js';
-import { parse } from '../../json.js';
-import type { Extra, Row, Subscription } from '../../operations/streams/subscriptions.js';
-import { onAbort } from '../../runtime/signals.js';
+import { type Abortable, checkFlag } from '../config/arguments.js';
+import { parse } from '../core/runtime/json.js';
+import { onAbort } from '../core/runtime/signals.js';
+import type { Extra, Row, Subscription } from './subscriptions.js';
 
 export const EXTRAS = ['reasoning', 'tools', 'status', 'ends'] as const;
 const JSON_KINDS = ['question', 'tool', 'tool-result', 'status'];

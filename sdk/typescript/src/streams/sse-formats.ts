@@ -4,8 +4,8 @@
  * Encoders do no I/O. Their caller supplies the time, in milliseconds since the response began.
  */
 
-import type { Extra, Page } from '../../operations/streams/subscriptions.js';
-import { toJson } from '../../json.js';
+import { toJson } from '../core/runtime/json.js';
+import type { Extra, Page } from './subscriptions.js';
 
 export type Reason = keyof typeof MESSAGES;
 export type Ending = { state: string; reason?: Reason; message?: string; cause?: string };

@@ -5,16 +5,16 @@
  * is detached, so only a reader that waits for a page keeps the process alive.
  */
 
-import { show } from '../../arguments.js';
-import { mapError } from '../../codes.js';
-import { ConfigError } from '../../errors.js';
-import { now, sleep } from '../../runtime/clock.js';
-import { detach } from '../../runtime/detached.js';
-import { LinkedController, whenAborted, withController } from '../../runtime/signals.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import { duringAttempt } from '../job-context.js';
-import { HOLD_MS, retryTransient } from '../long-poll.js';
+import { mapError } from '../codes.js';
+import { show } from '../config/arguments.js';
+import { now, sleep } from '../core/runtime/clock.js';
+import { detach } from '../core/runtime/detached.js';
+import { LinkedController, whenAborted, withController } from '../core/runtime/signals.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { HOLD_MS, retryTransient } from '../core/waits/long-poll.js';
+import { duringAttempt } from '../core/work/job-context.js';
+import { ConfigError } from '../errors.js';
 
 const READERS_MAX = 256; // the cluster's limit for one poll
 // The shortest time between two polls. A poll costs the node time for each of its readers, so large ones wait longer.

@@ -1,10 +1,10 @@
 /** A made-up `Failure`, with which a unit test calls a failure hook. */
 
-import { checkName, checkOptions, show } from '../../arguments.js';
-import { ConfigError } from '../../errors.js';
-import { describeError, isError } from '../../runtime/log.js';
-import type { StepToUndo } from '../job-steps.js';
+import { checkName, checkOptions, show } from '../config/arguments.js';
+import { describeError, isError } from '../core/runtime/log.js';
+import { ConfigError } from '../errors.js';
 import type { Failure } from '../queues/failures.js';
+import type { StepToUndo } from '../queues/jobs/job-steps.js';
 
 const REASONS = { failed: 'Error: a made-up failure', cancelled: 'cancelled', expired: 'deadline' };
 

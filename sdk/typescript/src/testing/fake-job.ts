@@ -1,15 +1,15 @@
 /** A stand-in for a durable job, in which a unit test calls a tool without a cluster. */
 
-import { checkCount, checkName, checkOptions, checkWork, show } from '../../arguments.js';
-import { ConfigError } from '../../errors.js';
-import { isPlainObject } from '../../json.js';
-import { CallTracker } from '../../operations/call-tracking.js';
-import type { JobMessage } from '../../operations/durable/history/store.js';
-import { copyJson } from '../../operations/payloads.js';
-import { contexts, type RunContext } from '../context.js';
+import { checkCount, checkName, checkOptions, checkWork, show } from '../config/arguments.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import { copyJson } from '../core/values/payloads.js';
+import { CallTracker } from '../core/work/call-tracking.js';
+import { contexts, type RunContext } from '../core/work/context.js';
+import { type FakeJob, type FakeExecution, fakeRoutines, FakeRoutine } from '../durable/fake-routine.js';
+import type { JobMessage } from '../durable/history/store.js';
+import { ConfigError } from '../errors.js';
 import type { Failure } from '../queues/failures.js';
 import { fakeFailure, type FakeFailureOptions } from './fake-failure.js';
-import { type FakeJob, type FakeExecution, fakeRoutines, FakeRoutine } from './fake-job.js';
 
 export interface FakeJobOptions {
   /**

@@ -6,9 +6,9 @@ import { afterEach, beforeEach, describe, it } from 'node:test';
 import { fileURLToPath } from 'node:url';
 import { inspect } from 'node:util';
 import { ConfigError, Runstate } from 'runstate-cluster-sdk';
-import { mergeOptions, resolveConfig } from '../dist/config.js';
-import { stoppedNode } from './support/nodes.js';
-import { eventually, startServer } from './support/server.js';
+import { mergeOptions, resolveConfig } from '../../dist/config/config.js';
+import { stoppedNode } from '../support/nodes.js';
+import { eventually, startServer } from '../support/server.js';
 
 const REQUIRED = { apiKey: 'rsk_secret', spaceId: 'space' };
 

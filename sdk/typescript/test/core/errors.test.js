@@ -3,8 +3,8 @@ import { test } from 'node:test';
 import { fileURLToPath } from 'node:url';
 import { build } from 'esbuild';
 import * as sdk from 'runstate-cluster-sdk';
-import { isOutage, isTransient, mapError, mayHaveApplied } from '../dist/codes.js';
-import { cases } from './support/fixtures.js';
+import { isOutage, isTransient, mapError, mayHaveApplied } from '../../dist/codes.js';
+import { cases } from '../support/fixtures.js';
 
 test('each server code has its class, status and retryable flag', () => {
   for (const [code, status, name, retryable] of cases('errors', 'codes')) {
@@ -31,7 +31,7 @@ test('the exported classes have the base classes and default codes of the fixtur
 });
 
 test('names and stack traces survive minification', async () => {
-  const entryPoints = [fileURLToPath(new URL('../dist/index.js', import.meta.url))];
+  const entryPoints = [fileURLToPath(new URL('../../dist/index.js', import.meta.url))];
   const options = { bundle: true, minify: true, format: 'esm', platform: 'node', packages: 'external', write: false };
   const { outputFiles } = await build({ entryPoints, ...options });
   const minified = await import(`data:text/javascript,${encodeURIComponent(outputFiles[0].text)}`);

@@ -2,11 +2,11 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import * as sdk from 'runstate-cluster-sdk';
-import { classify } from '../dist/operations/consuming/verdicts.js';
-import { parseEnd } from '../dist/operations/job-context.js';
+import { classify } from '../../dist/core/work/verdicts.js';
+import { parseEnd } from '../../dist/core/work/job-context.js';
 
 const { errors, verdicts, blamed, ends } = JSON.parse(
-  readFileSync(new URL('../../fixtures/failures.json', import.meta.url), 'utf8'),
+  readFileSync(new URL('../../../fixtures/failures.json', import.meta.url), 'utf8'),
 );
 
 class Listed extends Error {}

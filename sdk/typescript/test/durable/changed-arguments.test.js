@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { RetryLater, step } from 'runstate-cluster-sdk';
-import { ChangedArguments } from '../../dist/operations/durable/state/changed-arguments.js';
+import { ChangedArguments } from '../../dist/durable/state/changed-arguments.js';
 import { test } from './scene.js';
 
 /** Returns an argument after a change, another after its replay, and the path of a change that was lost. */

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, Meter, receive, RetryLater, step, TaskFailedError } from 'runstate-cluster-sdk';
-import { decode } from '../../dist/operations/durable/history/store.js';
+import { decode } from '../../dist/durable/history/store.js';
 import { forever, start } from '../queues/helpers.js';
 import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, HANG_SECONDS } from '../support/server.js';
 

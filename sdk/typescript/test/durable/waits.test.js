@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, receive, receiveAny, step } from 'runstate-cluster-sdk';
-import { Store } from '../../dist/operations/durable/history/store.js';
+import { Store } from '../../dist/durable/history/store.js';
 import { aborted, range } from '../support/server.js';
 import { test } from './scene.js';
 

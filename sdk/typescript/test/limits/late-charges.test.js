@@ -95,9 +95,9 @@ describe('a late charge', { concurrency: true }, () => {
       proxy.fault = ({ path }) => (/settle$/.test(path) && ++attempts < 3 ? rejection(429, 'RATE_LIMITED') : undefined);
       const source = `
         import { Runstate } from 'runstate-cluster-sdk';
-        import { Background } from './dist/runtime/background.js';
-        import { keepAlive } from './dist/runtime/clock.js';
-        import { timings } from './dist/runtime/timings.js';
+        import { Background } from './dist/core/runtime/background.js';
+        import { keepAlive } from './dist/core/runtime/clock.js';
+        import { timings } from './dist/core/runtime/timings.js';
         // The third attempt is not due for an hour, so only the ending can start it.
         const { spawnLater } = Background.prototype;
         const delayed = new Promise((resolve) => {

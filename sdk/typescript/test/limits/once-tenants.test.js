@@ -4,8 +4,8 @@ import assert from 'node:assert/strict';
 import { it } from 'node:test';
 import { runInThisContext } from 'node:vm';
 import { context, use } from 'runstate-cluster-sdk';
-import { hashArguments } from '../../dist/keys.js';
-import { Origin } from '../../dist/operations/durable/history/upcast.js';
+import { hashArguments } from '../../dist/core/identity/keys.js';
+import { Origin } from '../../dist/durable/history/upcast.js';
 import { test } from '../durable/scene.js';
 import { startClient } from '../support/verbs.js';
 

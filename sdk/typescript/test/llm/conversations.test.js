@@ -2,14 +2,14 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { canonicalJson, hashArguments } from '../../dist/keys.js';
+import { canonicalJson, hashArguments } from '../../dist/core/identity/keys.js';
 import { countNumbers } from '../../dist/llm/formats/embeddings.js';
 import { exactObject } from '../../dist/llm/formats/fields.js';
 import { FORMATS } from '../../dist/llm/formats/index.js';
 import { KnownItems } from '../../dist/llm/formats/items.js';
 import { Summary } from '../../dist/llm/formats/summaries.js';
 import { readerFor } from '../../dist/llm/readers.js';
-import { EarlierRequests, identify } from '../../dist/llm/request-identity.js';
+import { EarlierRequests, identify } from '../../dist/llm/adapters/recording/request-identity.js';
 import { cases } from '../support/fixtures.js';
 import { encodedEvents } from '../support/providers.js';
 

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
 import { isPaidPost } from '../../dist/llm/paid.js';
-import { classify } from '../../dist/operations/consuming/verdicts.js';
+import { classify } from '../../dist/core/work/verdicts.js';
 import { cases } from '../support/fixtures.js';
 import { startClient } from '../support/verbs.js';
 

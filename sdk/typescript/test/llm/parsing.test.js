@@ -3,16 +3,16 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter } from 'runstate-cluster-sdk';
-import { Estimator } from '../../dist/llm/estimates.js';
-import { remedyFor } from '../../dist/llm/guesses.js';
-import { largestImage, largestOutput } from '../../dist/llm/model-limits.js';
-import { findEntry } from '../../dist/llm/model-names.js';
-import { Prices } from '../../dist/llm/prices.js';
+import { Estimator } from '../../dist/llm/pricing/estimates.js';
+import { remedyFor } from '../../dist/llm/pricing/guesses.js';
+import { largestImage, largestOutput } from '../../dist/llm/pricing/model-limits.js';
+import { findEntry } from '../../dist/llm/pricing/model-names.js';
+import { Prices } from '../../dist/llm/pricing/prices.js';
 import { exhaustedSeconds, rateLimited } from '../../dist/llm/formats/rate-limits.js';
 import { EventReader, FrameReader, JsonReader, readerFor } from '../../dist/llm/readers.js';
 import { apiOf, measure, paidEndpoint, withStreamUsage } from '../../dist/llm/requests.js';
 import { REJECTED, totalCounts } from '../../dist/llm/usage.js';
-import { formatAmount } from '../../dist/money.js';
+import { formatAmount } from '../../dist/core/runtime/money.js';
 import { cases } from '../support/fixtures.js';
 import { frame } from '../support/providers.js';
 

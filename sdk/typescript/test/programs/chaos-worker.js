@@ -17,8 +17,8 @@ import {
   TimeoutError,
   UnavailableError,
 } from 'runstate-cluster-sdk';
-import { FORMAT, HANDLER } from '../../dist/operations/durable/history/rules.js';
-import { routines } from '../../dist/operations/durable/state/routines.js';
+import { FORMAT, HANDLER } from '../../dist/durable/history/rules.js';
+import { routines } from '../../dist/durable/state/routines.js';
 
 // These match the Python workers.
 const EXPECTED_ERRORS = [UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError];

@@ -4,8 +4,8 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { createHash } from 'node:crypto';
 import { appendFileSync, existsSync, writeFileSync } from 'node:fs';
 import runstate, { NonRetryableError, RetryLater } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/state/routines.js';
-import { currentJob } from '../../dist/operations/job-context.js';
+import { routines } from '../../dist/durable/state/routines.js';
+import { currentJob } from '../../dist/core/work/job-context.js';
 
 export const jobs = new AsyncLocalStorage();
 

@@ -2,7 +2,7 @@
 
 import { writeFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Space } from '../../dist/session/space.js';
+import { Space } from '../../dist/core/session/space.js';
 import { Interpreter } from './generated-interpreter.js';
 
 const TIMEOUT_DELAY_MS = 300;

@@ -1,7 +1,7 @@
 // Lets the incident suite decide when an attempt times out and when a lost lease is detected. With real delays, a
 // healthy attempt would meet them too on a busy machine.
 
-import { Leases } from '../../dist/leases/leases.js';
+import { Leases } from '../../dist/core/leases/leases.js';
 
 const timers = new Map();
 const leases = new Set();

@@ -20,8 +20,8 @@ import {
   step,
   TaskFailedError,
 } from 'runstate-cluster-sdk';
-import { currentJob } from '../../dist/operations/job-context.js';
-import { isChecking } from '../../dist/runtime/checking.js';
+import { currentJob } from '../../dist/core/work/job-context.js';
+import { isChecking } from '../../dist/core/runtime/checking.js';
 import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 

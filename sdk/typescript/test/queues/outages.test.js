@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, Meter, step, UnavailableError } from 'runstate-cluster-sdk';
-import { currentJob } from '../../dist/operations/job-context.js';
+import { currentJob } from '../../dist/core/work/job-context.js';
 import { readPage } from '../streams/pages.js';
 import { useWallClock } from '../support/clocks.js';
 import { operations } from '../support/proxy.js';

@@ -1,4 +1,4 @@
-// Runs the TypeScript workers of tests/simulator, in lock step with tests/simulator/world/node_worker.py.
+// Runs the TypeScript workers of tests/sdk_simulation, in lock step with tests/sdk_simulation/world/node_worker.py.
 //
 // The simulator owns the clock and the network. It writes one line of JSON, and waits for one in reply:
 //

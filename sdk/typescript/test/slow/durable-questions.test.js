@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { ask, context, receive, Runstate, step } from 'runstate-cluster-sdk';
-import { Store } from '../../dist/operations/durable/history/store.js';
+import { Store } from '../../dist/durable/history/store.js';
 import { STUCK, test } from '../durable/scene.js';
 import { deferred, eventually, HANG_SECONDS, range } from '../support/server.js';
 import { useTimings } from '../support/timings.js';

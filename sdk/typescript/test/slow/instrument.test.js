@@ -15,7 +15,7 @@ import { WebSocket as WS, WebSocketServer } from 'ws';
 import { BudgetExceededError, Meter, receive, refusalOf } from 'runstate-cluster-sdk';
 import { isForeignCall, isModelCall } from '../../dist/llm/requests.js';
 import { Coverage, FURTHER_VARIABLES, furtherPathsOn, VARIABLES } from '../../dist/llm/servers.js';
-import { Origin } from '../../dist/operations/durable/history/upcast.js';
+import { Origin } from '../../dist/durable/history/upcast.js';
 import { STUCK, test } from '../durable/scene.js';
 import { cases } from '../support/fixtures.js';
 import { recordSpans } from '../support/tracing.js';

@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { Endpoints } from '../../dist/transport/endpoints.js';
-import { Transport } from '../../dist/transport/transport.js';
+import { Endpoints } from '../../dist/core/transport/endpoints.js';
+import { Transport } from '../../dist/core/transport/transport.js';
 import { CONFIG, NODES, useVirtualNetwork, useVirtualTime } from '../support/virtual-time.js';
 
 const RENEW = { method: 'POST', path: '/v1/spaces/s/claims/k/renew', body: {} };

@@ -2,12 +2,12 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { underLease } from '../../dist/leases/grace.js';
-import { Renewer } from '../../dist/leases/renewer.js';
-import { Heartbeat, SharedLease } from '../../dist/leases/shared-state.js';
-import { instant, uniform } from '../../dist/runtime/clock.js';
-import { Session } from '../../dist/session/session.js';
-import { Space } from '../../dist/session/space.js';
+import { underLease } from '../../dist/core/leases/grace.js';
+import { Renewer } from '../../dist/core/leases/renewer.js';
+import { Heartbeat, SharedLease } from '../../dist/core/leases/shared-state.js';
+import { instant, uniform } from '../../dist/core/runtime/clock.js';
+import { Session } from '../../dist/core/session/session.js';
+import { Space } from '../../dist/core/session/space.js';
 import { range } from '../support/server.js';
 import { DEFAULTS } from '../support/timings.js';
 import { CONFIG, NODES, useVirtualNetwork, useVirtualTime } from '../support/virtual-time.js';

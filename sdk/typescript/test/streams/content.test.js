@@ -3,9 +3,9 @@
 import assert from 'node:assert/strict';
 import { it } from 'node:test';
 import { ask, ConfigError, DivergedError, NonRetryableError, part, RetryLater, sse, step } from 'runstate-cluster-sdk';
-import { StreamedCall } from '../../dist/llm/streamed-call.js';
-import { parseChoice } from '../../dist/operations/streams/choices.js';
-import { JobStream } from '../../dist/operations/streams/job-streams.js';
+import { StreamedCall } from '../../dist/llm/adapters/recording/streamed-call.js';
+import { parseChoice } from '../../dist/streams/choices.js';
+import { JobStream } from '../../dist/streams/job-streams.js';
 import { connect, REPLY, REQUEST, sse as event, STREAMED, streamOf } from '../durable/models.js';
 import { test } from '../durable/scene.js';
 import { cases } from '../support/fixtures.js';

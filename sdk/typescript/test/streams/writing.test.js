@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { part } from 'runstate-cluster-sdk';
-import { currentJob } from '../../dist/operations/job-context.js';
-import { Space } from '../../dist/session/space.js';
+import { currentJob } from '../../dist/core/work/job-context.js';
+import { Space } from '../../dist/core/session/space.js';
 import { streamOf } from '../durable/models.js';
 import { test } from '../durable/scene.js';
 import { json } from '../support/proxy.js';

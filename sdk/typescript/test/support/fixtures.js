@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
-import { parse } from '../../dist/json.js';
+import { parse } from '../../dist/core/runtime/json.js';
 
 export function cases(file, name) {
   const found = parse(readFileSync(new URL(`../../../fixtures/${file}.json`, import.meta.url), 'utf8'))[name];

@@ -2,8 +2,8 @@
 
 import { once } from 'node:events';
 import net from 'node:net';
-import { resolveConfig } from '../../dist/config.js';
-import { Transport } from '../../dist/transport/transport.js';
+import { resolveConfig } from '../../dist/config/config.js';
+import { Transport } from '../../dist/core/transport/transport.js';
 import { json, startProxy } from './proxy.js';
 
 /** Starts a node whose `fault` decides every response, as that of a proxy does. */

@@ -1,10 +1,10 @@
 // Replaces the clocks, the timers, chance and the network of the whole process. Only a file in slow/ may use this.
 
 import { setImmediate as nextTurn } from 'node:timers/promises';
-import { resolveConfig } from '../../dist/config.js';
-import { startTimer } from '../../dist/runtime/clock.js';
-import { onAbort } from '../../dist/runtime/signals.js';
-import { HttpClient, NoResponse } from '../../dist/transport/http.js';
+import { resolveConfig } from '../../dist/config/config.js';
+import { startTimer } from '../../dist/core/runtime/clock.js';
+import { onAbort } from '../../dist/core/runtime/signals.js';
+import { HttpClient, NoResponse } from '../../dist/core/transport/http.js';
 
 export const NODES = ['http://leader.test', 'http://follower-1.test', 'http://follower-2.test'];
 export const CONFIG = resolveConfig({ apiKey: 'rsk_1', spaceId: 's', endpoints: NODES });

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 PYTHON = """
 import json, sys, threading, time
 import runstate
-from runstate._operations.durable.history.store import Store
+from runstate.durable.history.store import Store
 
 Store.has_room_for = lambda store, body: False
 child = runstate.queue("child", lambda n: print("child", n) or n)
@@ -51,7 +51,7 @@ stop.set()
 TYPESCRIPT = """
 import { setTimeout as sleep } from 'node:timers/promises';
 import runstate from 'runstate-cluster-sdk';
-import { Store } from './dist/operations/durable/history/store.js';
+import { Store } from './dist/durable/history/store.js';
 
 Store.prototype.hasRoomFor = () => false;
 const child = runstate.queue('child', (n) => (console.log(`child ${n}`), n));

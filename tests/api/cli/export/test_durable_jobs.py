@@ -68,7 +68,7 @@ await worker;
 PYTHON_LEAD = """
 import contextlib, json, sys, threading, time
 import runstate
-from runstate._operations.durable.history.store import Store
+from runstate.durable.history.store import Store
 
 Store.has_room_for = lambda store, body: False
 child = runstate.queue("child", lambda n: print("child", n) or n)
@@ -94,7 +94,7 @@ stop.set()
 TYPESCRIPT_LEAD = """
 import { setTimeout as sleep } from 'node:timers/promises';
 import runstate from 'runstate-cluster-sdk';
-import { Store } from './dist/operations/durable/history/store.js';
+import { Store } from './dist/durable/history/store.js';
 
 Store.prototype.hasRoomFor = () => false;
 const child = runstate.queue('child', (n) => (console.log(`child ${n}`), n));

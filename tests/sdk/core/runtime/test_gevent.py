@@ -10,7 +10,7 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import HANG_SECONDS
 
-PROGRAM = Path(__file__).parents[1] / "programs" / "greenlets.py"
+PROGRAM = Path(__file__).parents[2] / "programs" / "greenlets.py"
 
 pytestmark = pytest.mark.slow
 

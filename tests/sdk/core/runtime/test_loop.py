@@ -22,7 +22,7 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import UnavailableError
-from runstate._runtime.loop import private_loop, run_async, run_sync
+from runstate._core.runtime.loop import private_loop, run_async, run_sync
 
 pytestmark = pytest.mark.slow
 
@@ -339,8 +339,8 @@ def forked(work: Any) -> int:
 PROGRAM = """
 import asyncio, contextlib, threading
 from runstate import UnavailableError
-from runstate._runtime import loop
-from runstate._runtime.loop import private_loop, run_sync
+from runstate._core.runtime import loop
+from runstate._core.runtime.loop import private_loop, run_sync
 
 loop.EXIT_SECONDS = 600
 waiting = threading.Event()
@@ -383,7 +383,7 @@ def test_exit_waits_for_background_tasks_and_cancels_other_calls() -> None:
 
 AFTER_MAIN = """
 import asyncio, atexit, threading
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
 
 async def resolve():
     print(bool(await asyncio.get_running_loop().getaddrinfo("localhost", 80)), flush=True)

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from runstate import ConfigError
-from runstate._operations.billing.settings import budget_settings
-from runstate._runtime import money
+from runstate._core.values import money
+from runstate.limits.billing.settings import budget_settings
 from tests.sdk.support.fixtures import cases
 
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from runstate._runtime.reporting import logger, report
+from runstate._core.runtime.reporting import logger, report
 
 
 @pytest.mark.parametrize("has_handler", [True, False])
 def test_a_failure_and_its_traceback_are_escaped(caplog, capsys, monkeypatch, has_handler):
-    monkeypatch.setattr("runstate._runtime.reporting._has_handler", lambda: has_handler)
+    monkeypatch.setattr("runstate._core.runtime.reporting._has_handler", lambda: has_handler)
     with pytest.raises(ValueError, match="señor") as caught:
         raise ValueError("señor\x1b[2J\u202e\r")
     report(f"failed:\n{caught.value}", caught.value)

@@ -13,14 +13,14 @@ from typing import TypeVar
 import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from runstate._runtime import threads as module
-from runstate._runtime.threads import ReusedThreads, run_in_thread
+from runstate._core.runtime import threads as module
+from runstate._core.runtime.threads import ReusedThreads, run_in_thread
 
 T = TypeVar("T")
 
 FORK_AND_EXIT = """
 import os, queue, threading
-from runstate._runtime import threads
+from runstate._core.runtime import threads
 
 threads.IDLE_SECONDS = 3600
 reused, children = threads.ReusedThreads(), queue.Queue()

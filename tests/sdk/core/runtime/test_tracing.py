@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import LeaseLostError, NonRetryableError, RetryLater, TaskFailedError
-from runstate._runtime import tracing
+from runstate._core.runtime import tracing
 from runstate.testing import Server, server
 from tests.sdk.support.workers import serving
 

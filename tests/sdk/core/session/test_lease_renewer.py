@@ -16,12 +16,12 @@ import pytest
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import AsyncRunstate, LeaseLostError, Runstate
-from runstate._runtime import clock
-from runstate._runtime.loop import run_sync
-from runstate._session import lease_renewer
-from runstate._session.lease import Lease, Renewal
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import run_sync
+from runstate._core.session import lease_renewer
+from runstate._core.session.lease import Lease, Renewal
 from runstate.testing import Server
-from tests.sdk.runtime.test_loop import forked
+from tests.sdk.core.runtime.test_loop import forked
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
@@ -399,7 +399,7 @@ def test_garbage_collected_client_stops_renewing_and_disconnects(
 
 
 def test_renewer_is_idle_without_leases(monkeypatch: pytest.MonkeyPatch, shared_space: Space) -> None:
-    monkeypatch.setattr("runstate._session.lease_renewer.TICK_SECONDS", 0.05)
+    monkeypatch.setattr("runstate._core.session.lease_renewer.TICK_SECONDS", 0.05)
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
         for _ in range(20):

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 import pytest
 
 from runstate import RunstateError
-from runstate._runtime import clock
-from runstate._session.lease import Lease
-from runstate._session.lease_renewer import LeaseRenewer
-from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
-from runstate._transport.retrying import FEATURE_LEVEL, Transport
+from runstate._core.runtime import clock
+from runstate._core.session.lease import Lease
+from runstate._core.session.lease_renewer import LeaseRenewer
+from runstate._core.transport.http import HttpClient, NoResponse, NotSent, Response
+from runstate._core.transport.retrying import FEATURE_LEVEL, Transport
 from runstate.config import Options, resolve
-from tests.simulation.harness.virtual_loop import VirtualLoop
+from tests.cluster_simulation.harness.virtual_loop import VirtualLoop
 from tests.tiers import seeds
 
 pytestmark = pytest.mark.default_timers

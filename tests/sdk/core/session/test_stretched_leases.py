@@ -3,10 +3,10 @@
 from datetime import timedelta
 
 from runstate import Runstate
-from runstate._operations import once
-from runstate._runtime.loop import run_sync
-from runstate._runtime.timestamps import from_rfc3339
-from runstate._session import lease_renewer
+from runstate._core.runtime.loop import run_sync
+from runstate._core.session import lease_renewer
+from runstate._core.values.timestamps import from_rfc3339
+from runstate.limits.once import held_keys
 from tests.sdk.support.settings import options
 
 
@@ -22,7 +22,7 @@ def test_renewal_without_a_duration_keeps_the_last_one(shared_space, monkeypatch
             run.claim("k").acquire()._lease,
             run.pool("gpu").acquire()._lease,
             run.mailbox("jobs").receive()._lease,
-            run_sync(once.acquire(space, {"scopeId": run.id, "key": "k"}, "once", None)).lease,
+            run_sync(held_keys.acquire(space, {"scopeId": run.id, "key": "k"}, "once", None)).lease,
         ]
         for lease in leases:
             granted_until = from_rfc3339(lease.expires_at)

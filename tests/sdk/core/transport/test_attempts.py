@@ -6,10 +6,10 @@ import pytest
 from aiohttp import web
 
 from runstate import AsyncRunstate, RunstateError
-from runstate._operations.consuming import deliveries
-from runstate._runtime.loop import run_async
-from runstate._transport import idempotency
-from tests.sdk.transport.test_coalescing import serving
+from runstate._core.runtime.loop import run_async
+from runstate._core.transport import idempotency
+from runstate._core.work import deliveries
+from tests.sdk.core.transport.test_coalescing import serving
 
 STATUSES = {"UNAVAILABLE": 503, "RATE_LIMITED": 429, "RESOURCE_EXHAUSTED": 507}
 

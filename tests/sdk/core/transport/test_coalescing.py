@@ -11,10 +11,10 @@ from aiohttp import web
 
 from chaos.harness.ports import HOST
 from runstate import AsyncRunstate, ConflictError, RateLimitError, Runstate, ValidationError
-from runstate._runtime.loop import run_async
-from runstate._transport.coalescing import Coalescer
-from runstate._transport.http import HttpClient, Response
-from runstate._transport.retrying import FEATURE_LEVEL
+from runstate._core.runtime.loop import run_async
+from runstate._core.transport.coalescing import Coalescer
+from runstate._core.transport.http import HttpClient, Response
+from runstate._core.transport.retrying import FEATURE_LEVEL
 from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 

@@ -8,15 +8,15 @@ import pytest
 from aiohttp import web
 
 from runstate import AsyncRunstate, ConfigError, UnavailableError
-from runstate._runtime import clock
-from runstate._runtime.loop import run_async
-from runstate._session.lease import Lease
-from runstate._transport.endpoints import Endpoints
-from runstate._transport.retrying import Transport
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import run_async
+from runstate._core.session.lease import Lease
+from runstate._core.transport.endpoints import Endpoints
+from runstate._core.transport.retrying import Transport
 from runstate.config import resolve_config
 from runstate.mcp.settings import Settings
-from tests.sdk.transport.test_coalescing import serving
-from tests.sdk.transport.test_endpoints import Clock, at_a_set_time
+from tests.sdk.core.transport.test_coalescing import serving
+from tests.sdk.core.transport.test_endpoints import Clock, at_a_set_time
 
 A, B, C = "http://a:1", "http://b:2", "http://c:3"
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from runstate._transport.endpoints import BACKOFF_MAX_SECONDS, Endpoint, Endpoints
+from runstate._core.transport.endpoints import BACKOFF_MAX_SECONDS, Endpoint, Endpoints
 
 URLS = ["http://one:1", "http://two:2", "http://three:3/behind"]
 

@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 
 from runstate import AsyncRunstate, NotFoundError, RunstateError, UnavailableError, ValidationError
-from tests.sdk.transport.test_coalescing import serving
+from tests.sdk.core.transport.test_coalescing import serving
 
 
 def fail(*statuses: int) -> tuple[RunstateError, list[str]]:

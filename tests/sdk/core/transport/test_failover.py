@@ -13,8 +13,8 @@ from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.ports import HOST
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import AsyncRunstate, Runstate, ScopeHandle, UnavailableError
-from runstate._transport.endpoints import Endpoints
-from runstate._transport.retrying import _RetryLoop
+from runstate._core.transport.endpoints import Endpoints
+from runstate._core.transport.retrying import _RetryLoop
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 

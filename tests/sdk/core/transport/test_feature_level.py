@@ -9,13 +9,13 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import AsyncRunstate, AuthError, ConfigError, Runstate, UnavailableError
-from runstate._runtime.loop import run_async, run_sync
-from runstate._transport.retrying import FEATURE_LEVEL
+from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.transport.retrying import FEATURE_LEVEL
 from runstate.testing import Server
 from runstate_api.testing.server import MemoryServer
 from runstate_statemachine.schema import log_entry
+from tests.sdk.core.transport.test_coalescing import at_once, options, together
 from tests.sdk.support.proxy import Proxy
-from tests.sdk.transport.test_coalescing import at_once, options, together
 
 REFUSAL = (
     "this SDK needs feature level 9, but the cluster is at level 8 (nothing was changed). Upgrade every node and "

@@ -13,7 +13,7 @@ import pytest
 import runstate
 import runstate.testing
 from runstate import AsyncRunstate, AuthError, ConfigError, Runstate, UnavailableError, resolve_config
-from runstate._transport.retrying import FEATURE_LEVEL
+from runstate._core.transport.retrying import FEATURE_LEVEL
 from runstate.config import Options
 from runstate.mcp.settings import Settings
 from tests.cluster.support.certificates import Authority

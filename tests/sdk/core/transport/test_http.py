@@ -7,7 +7,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
-from runstate._transport.http import HttpClient, NoResponse
+from runstate._core.transport.http import HttpClient, NoResponse
 
 
 def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> None:

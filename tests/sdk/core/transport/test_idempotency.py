@@ -6,7 +6,7 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import Runstate
-from runstate._transport import idempotency
+from runstate._core.transport import idempotency
 from runstate_api.testing.server import MemoryServer
 from runstate_statemachine.idempotency.state import RESPONSES
 

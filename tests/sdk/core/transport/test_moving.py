@@ -8,12 +8,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from runstate import RateLimitError, UnavailableError
-from runstate._operations.acquire import AcquireRequest, _request_grant
-from runstate._runtime import clock
-from runstate._transport.http import HttpClient, NoResponse, Response
-from runstate._transport.retrying import FEATURE_LEVEL, FIRST_ATTEMPT_SECONDS, Reply, Transport
+from runstate._core.runtime import clock
+from runstate._core.transport.http import HttpClient, NoResponse, Response
+from runstate._core.transport.retrying import FEATURE_LEVEL, FIRST_ATTEMPT_SECONDS, Reply, Transport
 from runstate.config import Options, resolve
-from tests.simulation.harness.virtual_loop import VirtualLoop
+from runstate.limits.acquire import AcquireRequest, _request_grant
+from tests.cluster_simulation.harness.virtual_loop import VirtualLoop
 
 pytestmark = pytest.mark.default_timers
 

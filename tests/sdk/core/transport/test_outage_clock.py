@@ -6,11 +6,11 @@ from contextlib import suppress
 import pytest
 
 from runstate import RunstateError
-from runstate._runtime import clock
-from runstate._session.session import Session, Space
-from runstate._transport.http import SHED_CODE, HttpClient, NoResponse, NotSent, Response
+from runstate._core.runtime import clock
+from runstate._core.session.session import Session, Space
+from runstate._core.transport.http import SHED_CODE, HttpClient, NoResponse, NotSent, Response
 from runstate.config import Options
-from tests.simulation.harness.virtual_loop import VirtualLoop
+from tests.cluster_simulation.harness.virtual_loop import VirtualLoop
 
 pytestmark = pytest.mark.default_timers
 

@@ -12,16 +12,16 @@ from aiohttp import web
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import AsyncRunstate, RateLimitError, RunstateError, TimeoutError, UnavailableError
-from runstate._operations import acquire
-from runstate._runtime import clock
-from runstate._runtime.loop import private_loop, run_async
-from runstate._session.batch import submit_many
-from runstate._session.session import Space
-from runstate._transport import retry_plan
-from runstate._transport.coalescing import Coalescer
-from runstate._transport.http import HttpClient, Response
+from runstate._core.runtime import clock
+from runstate._core.runtime.loop import private_loop, run_async
+from runstate._core.session.batch import submit_many
+from runstate._core.session.session import Space
+from runstate._core.transport import retry_plan
+from runstate._core.transport.coalescing import Coalescer
+from runstate._core.transport.http import HttpClient, Response
+from runstate.limits import acquire
 from runstate.testing import Server
-from tests.sdk.transport.test_coalescing import serving
+from tests.sdk.core.transport.test_coalescing import serving
 
 pytestmark = pytest.mark.usefixtures("short_backoff")
 
@@ -169,7 +169,7 @@ def test_callers_with_their_own_backoff_share_one_timeout(
     """The second request starts late, and must not wait out a 429 that ends after the first one's timeout."""
     monkeypatch.setattr(retry_plan, "LAST_ATTEMPT_SECONDS", 0)
     monkeypatch.setattr(Coalescer, "sleep_until", None)
-    monkeypatch.setattr("runstate._session.retry.BUSY_PAUSES", (25, 25))
+    monkeypatch.setattr("runstate._core.session.retry.BUSY_PAUSES", (25, 25))
     monkeypatch.setattr(private_loop(), "pause", AsyncMock(side_effect=advance_loop))
     backlog = web.json_response({"error": {"code": "BACKLOG_FULL", "message": "full"}}, status=409)
     error = run([Node(backlog, shed(20_000), shed(20_000))], work, timeout=40)

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from runstate._transport.retry_plan import Failure, RetryPlan
+from runstate._core.transport.retry_plan import Failure, RetryPlan
 from tests.sdk.support.fixtures import cases
 
 

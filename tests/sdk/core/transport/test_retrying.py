@@ -10,11 +10,11 @@ from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
-from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate._transport.encoding import drop_none, encode_json, quote_segment
-from runstate._transport.http import Response
-from runstate._transport.responses import response_error
-from runstate._transport.retrying import _RetryLoop
+from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate._core.transport.encoding import drop_none, encode_json, quote_segment
+from runstate._core.transport.http import Response
+from runstate._core.transport.responses import response_error
+from runstate._core.transport.retrying import _RetryLoop
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 

@@ -9,11 +9,11 @@ import pytest
 from aiohttp import web
 
 from runstate import UnavailableError
-from runstate._operations.background_retry import create_or_undo
-from runstate._session.session import Space
-from runstate._transport import write_limit
+from runstate._core.session.background_retry import create_or_undo
+from runstate._core.session.session import Space
+from runstate._core.transport import write_limit
+from tests.sdk.core.transport.test_overload import Node, run
 from tests.sdk.support.fixtures import cases
-from tests.sdk.transport.test_overload import Node, run
 
 
 @pytest.fixture(autouse=True)

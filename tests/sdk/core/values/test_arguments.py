@@ -14,9 +14,9 @@ import pydantic
 import pytest
 
 from runstate import ConfigError
-from runstate._runtime.definitions import define
-from runstate._runtime.fingerprints import Fingerprint, fingerprint
-from runstate.keys import canonical_json, work_key
+from runstate._core.identity.definitions import define
+from runstate._core.identity.fingerprints import Fingerprint, fingerprint
+from runstate._core.identity.keys import canonical_json, work_key
 
 ID = UUID("12345678-1234-5678-1234-567812345678")
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)

@@ -26,9 +26,9 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field
 from typing_extensions import TypedDict as ModelDict
 
 from runstate import ConfigError, ValidationError
-from runstate._values import dropped
-from runstate._values.codec import PLAIN, input_codec, result_codec
-from runstate.keys import work_key
+from runstate._core.identity.keys import work_key
+from runstate._core.values import dropped
+from runstate._core.values.codec import PLAIN, input_codec, result_codec
 
 T = TypeVar("T")
 ID = UUID("12345678-1234-5678-1234-567812345678")

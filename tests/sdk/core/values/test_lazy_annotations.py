@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypedDict
 
 import pytest
 
-from runstate._values.codec import input_codec, result_codec
-from runstate.keys import work_key
-from runstate.verbs.calls.prediction import Returns, predict
-from runstate.verbs.once.call_keys import KeyMaker
+from runstate._core.identity.keys import work_key
+from runstate._core.values.codec import input_codec, result_codec
+from runstate.limits.calls.prediction import Returns, predict
+from runstate.limits.once.call_keys import KeyMaker
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence

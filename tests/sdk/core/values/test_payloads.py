@@ -19,9 +19,9 @@ from runstate import (
     UnavailableError,
     ValidationError,
 )
-from runstate._values import payloads
-from runstate._values.payloads import MARKER, apack, aunpack, check_store, pack, unpack
-from runstate.signals import Flag
+from runstate._core.runtime.signals import Flag
+from runstate._core.values import payloads
+from runstate._core.values.payloads import MARKER, apack, aunpack, check_store, pack, unpack
 
 LARGE = {"text": "é" * 100_000}
 

@@ -19,10 +19,10 @@ import pytest
 from pydantic import BaseModel, Field, PrivateAttr
 
 from runstate import ConfigError
-from runstate._runtime.fingerprints import fingerprint
-from runstate._values import tags
-from runstate._values.codec import MESSAGE_DATA, PLAIN, input_codec, result_codec
-from runstate.keys import work_key
+from runstate._core.identity.fingerprints import fingerprint
+from runstate._core.identity.keys import work_key
+from runstate._core.values import tags
+from runstate._core.values.codec import MESSAGE_DATA, PLAIN, input_codec, result_codec
 from tests.tiers import seeds
 
 BERLIN = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))

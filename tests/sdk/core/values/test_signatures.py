@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 from runstate import ConfigError
-from runstate._values.codec import input_codec, result_codec
+from runstate._core.values.codec import input_codec, result_codec
 
 DAY = date(2026, 3, 1)
 
@@ -103,7 +103,7 @@ def test_local_classes_resolve_even_if_defined_later_by_a_function_that_has_retu
 PROGRAM = """
 from __future__ import annotations
 import dataclasses, datetime, enum, sys, typing
-from runstate._values.codec import result_codec
+from runstate._core.values.codec import result_codec
 
 class Event(typing.TypedDict):
     at: datetime.datetime

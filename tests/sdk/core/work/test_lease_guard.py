@@ -12,7 +12,7 @@ import pytest
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import BlockingPoolLease, PoolLease, Runstate
 from runstate.testing import Server
-from tests.sdk.runtime.test_loop import forked
+from tests.sdk.core.runtime.test_loop import forked
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ def test_exit_stack_releases_its_own_tasks_lease_then_the_newest(memory_server: 
 
 
 def test_child_forked_in_a_block_stops_polling_its_run(client: Runstate, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("runstate.verbs.runs.POLL_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("runstate.runs.run.POLL_INTERVAL_SECONDS", 0.05)
     slots = client.slots("pool")
 
     def child() -> bool:

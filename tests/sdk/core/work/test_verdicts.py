@@ -5,9 +5,9 @@ from contextlib import suppress
 import pytest
 
 import runstate
-from runstate._operations import call_tracking
-from runstate._operations.consuming.verdicts import classify
-from runstate._operations.job_context import parse_end
+from runstate._core.work import call_tracking
+from runstate._core.work.job_context import parse_end
+from runstate._core.work.verdicts import classify
 from tests.sdk.support.fixtures import cases
 
 ERRORS = dict(cases("failures", "errors"))

@@ -3,8 +3,8 @@
 import pytest
 
 from runstate import RetryLater
-from runstate._operations.durable.state.attempt_end import AttemptEnd, Pause
-from runstate._operations.durable.state.restarts import Restart
+from runstate.durable.state.attempt_end import AttemptEnd, Pause
+from runstate.durable.state.restarts import Restart
 from tests.sdk.support.fixtures import cases
 
 NOW = 100

@@ -6,7 +6,7 @@ import pytest
 
 import runstate
 from runstate import ConfigError, TaskFailedError, step
-from runstate._operations.durable.state import step_names
+from runstate.durable.state import step_names
 from runstate.testing import server
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.durable.test_steps import finish, pause

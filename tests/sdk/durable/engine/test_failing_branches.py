@@ -9,7 +9,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
-from runstate._operations.durable.engine import turns
+from runstate.durable.engine import turns
 from tests.sdk.durable.scene import STUCK, until, wait_for
 from tests.sdk.support.workers import serving
 

@@ -13,10 +13,10 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
-from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.other_jobs import job_waits, pauses
-from runstate._operations.durable.state.routines import ROUTINE, JobWait
-from runstate.verbs.queues.gather_group import Group
+from runstate.durable.history.store import Store
+from runstate.durable.other_jobs import job_waits, pauses
+from runstate.durable.state.routines import ROUTINE, JobWait
+from runstate.queues.gather.gather_group import Group
 from tests.sdk.durable.scene import until, wait_for
 from tests.sdk.support.workers import serving
 

@@ -5,8 +5,8 @@ import json
 import zlib
 from collections import Counter
 
-from runstate._runtime.loop import run_sync
-from runstate.keys import hash_args, work_key
+from runstate._core.identity.keys import hash_args, work_key
+from runstate._core.runtime.loop import run_sync
 
 
 class OldHistory:

@@ -11,8 +11,8 @@ import runstate
 import runstate.testing
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import AuthError, ConfigError, RetryLater, Runstate, StepContent, ToolCall, areceive, areceive_any, step
-from runstate._operations.durable.history import content
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
+from runstate.durable.history import content
 from tests.api.support.durable_job import encode_body
 from tests.sdk.durable.scene import opening, wait_for
 from tests.sdk.support.fixtures import cases
@@ -105,7 +105,7 @@ def test_by_default_no_argument_is_recorded_and_success_deletes_the_content(scen
         await lookup("17")
         await areceive("ok")
 
-    monkeypatch.setattr("runstate._runtime.reporting._reported", set())
+    monkeypatch.setattr("runstate._core.runtime.reporting._reported", set())
     scene.start(program)
     scene.pause()
     assert contents(scene.job) == [StepContent(result={"order": "17"}), StepContent()]

@@ -5,8 +5,8 @@ import dataclasses
 import pytest
 
 from runstate import areceive, step
-from runstate._values.defaults import without_defaults
-from tests.sdk.durable.old_histories import OldHistory
+from runstate._core.values.defaults import without_defaults
+from tests.sdk.durable.history.old_histories import OldHistory
 from tests.sdk.durable.scene import STUCK
 
 pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")

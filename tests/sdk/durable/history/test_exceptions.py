@@ -5,8 +5,8 @@ import re
 import pytest
 
 from runstate import errors
-from runstate._operations.deadlocks.waits import DeadlockTimeoutError
-from runstate._operations.durable.history.exceptions import describe, rebuild
+from runstate._core.waits.deadlocks.waits import DeadlockTimeoutError
+from runstate.durable.history.exceptions import describe, rebuild
 from tests.sdk.support.fixtures import cases
 
 

@@ -12,10 +12,10 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import RetryLater, areceive, step
-from runstate._operations.durable.history.upcast import Origin
-from runstate.verbs import timing
+from runstate.durable.history.upcast import Origin
+from runstate.runs import timing
+from tests.sdk.durable.other_jobs.test_child_runs import get, wait_for_pause
 from tests.sdk.durable.scene import define
-from tests.sdk.durable.test_child_runs import get, wait_for_pause
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("short_timers")

@@ -8,10 +8,10 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, TaskFailedError, step
-from runstate._runtime.loop import run_sync
-from tests.sdk.durable.old_histories import OldHistory
+from runstate._core.runtime.loop import run_sync
+from tests.sdk.durable.history.old_histories import OldHistory
+from tests.sdk.durable.other_jobs.test_child_replay import cancelled_caller, own_timeout, race, race_to_the_end
 from tests.sdk.durable.scene import until, wait_for
-from tests.sdk.durable.test_child_replay import cancelled_caller, own_timeout, race, race_to_the_end
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("short_stall")

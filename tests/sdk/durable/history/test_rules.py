@@ -6,12 +6,12 @@ from dataclasses import replace
 import httpx2
 import pytest
 
-from runstate._operations.durable.history import exceptions, store, upcast
-from runstate._operations.durable.history.rules import History, Record, Replay
-from runstate._operations.durable.state.step_keys import step_key
-from runstate.llm.adapters.recorded_form import replayed_headers, secrets_of
-from runstate.llm.adapters.request_identity import EarlierRequests, identify
-from runstate.llm.adapters.thinking import without_stale_thinking
+from runstate.durable.history import exceptions, store, upcast
+from runstate.durable.history.rules import History, Record, Replay
+from runstate.durable.state.step_keys import step_key
+from runstate.llm.adapters.recording.recorded_form import replayed_headers, secrets_of
+from runstate.llm.adapters.recording.request_identity import EarlierRequests, identify
+from runstate.llm.adapters.recording.thinking import without_stale_thinking
 from tests.sdk.support.fixtures import cases
 
 

@@ -12,13 +12,13 @@ import runstate
 import runstate.testing
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ResultTooLargeError, Runstate, step
-from runstate._operations.durable.history import store
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import run_sync
-from runstate._values import payloads
+from runstate._core.runtime.loop import run_sync
+from runstate._core.values import payloads
+from runstate.durable.history import store
+from runstate.durable.state.routines import ROUTINE
 from tests.sdk.durable.scene import STUCK, Scene, define, until, wait_for
+from tests.sdk.support.clients import options
 from tests.sdk.support.workers import serving
-from tests.sdk.verbs.conftest import options
 
 LARGE = "Grüße 😀 " * 10_000
 DIGEST = {"sha256": "ab" * 32, "bytes": 100_000}

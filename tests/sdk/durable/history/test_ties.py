@@ -6,10 +6,10 @@ import uuid
 import pytest
 
 from runstate import RetryLater, step
-from runstate._operations.durable.history.rules import History, Record, Replay
+from runstate.durable.history.rules import History, Record, Replay
 from tests.sdk.durable.scene import Scene
+from tests.sdk.limits.once.test_once_ignore import live
 from tests.sdk.support.fixtures import cases
-from tests.sdk.verbs.once.test_once_ignore import live
 
 
 @pytest.mark.parametrize("case", cases("ties", "replays"), ids=lambda case: case["name"])

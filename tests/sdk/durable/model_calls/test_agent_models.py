@@ -8,11 +8,11 @@ import httpx2
 import pytest
 
 from runstate import TaskFailedError, step
-from runstate._operations.durable.engine import gate, turns
-from runstate.llm.adapters import queued_bodies
+from runstate.durable.engine import gate, turns
+from runstate.llm.adapters.recording import queued_bodies
+from tests.sdk.durable.model_calls.test_model_calls import EVENTS, STREAMED, URL, World, refuse_connection, stream_of
+from tests.sdk.durable.model_calls.test_model_calls import world as world
 from tests.sdk.durable.scene import until
-from tests.sdk.durable.test_model_calls import EVENTS, STREAMED, URL, World, refuse_connection, stream_of
-from tests.sdk.durable.test_model_calls import world as world
 
 
 def in_turn(*responses):

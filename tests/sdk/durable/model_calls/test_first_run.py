@@ -14,10 +14,10 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, TaskFailedError, areceive, step
-from runstate._operations.durable.history.upcast import Origin
-from runstate.keys import work_key
-from runstate.llm.adapters.request_identity import identify
-from runstate.verbs.once.call_keys import KeyMaker
+from runstate._core.identity.keys import work_key
+from runstate.durable.history.upcast import Origin
+from runstate.limits.once.call_keys import KeyMaker
+from runstate.llm.adapters.recording.request_identity import identify
 from tests.sdk.durable.scene import opening
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving
@@ -25,8 +25,8 @@ from tests.sdk.support.workers import serving
 
 @pytest.fixture
 def warned(caplog, monkeypatch):
-    monkeypatch.setattr("runstate._runtime.reporting._reported", set())
-    monkeypatch.setattr("runstate._operations.durable.warnings.tools._declared", set())
+    monkeypatch.setattr("runstate._core.runtime.reporting._reported", set())
+    monkeypatch.setattr("runstate.durable.warnings.tools._declared", set())
     return lambda: [each.message for each in caplog.records if each.levelno >= logging.WARNING]
 
 
@@ -348,8 +348,8 @@ def test_embeddings_are_recorded_only_outside_steps(scene, warned):
     [
         (None, None, 2),
         ("runstate.llm.adapters.transports.is_step_embedding", lambda *_: False, 2),
-        ("runstate._operations.durable.history.embeddings.STEP_BYTES_MAX", 100, 3),
-        ("runstate._operations.durable.history.store.Store.is_half_full", True, 4),
+        ("runstate.durable.history.embeddings.STEP_BYTES_MAX", 100, 3),
+        ("runstate.durable.history.store.Store.is_half_full", True, 4),
     ],
     ids=["today", "as by 0.2.0", "beyond the limit", "half full"],
 )
@@ -378,7 +378,7 @@ def test_embeddings_in_an_unfinished_step_are_replayed_or_else_reported(
 
 
 def test_a_finished_step_frees_the_room_of_its_embeddings(scene, monkeypatch):
-    monkeypatch.setattr("runstate._operations.durable.history.store.BYTES_MAX", 100_000)
+    monkeypatch.setattr("runstate.durable.history.store.BYTES_MAX", 100_000)
     http = metered(scene, lambda _: httpx2.Response(200, json={"data": os.urandom(15_000).hex()}))
 
     @step

@@ -10,9 +10,10 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NotFoundError, StepContent
-from runstate.llm import Meter, accounting
-from runstate.llm.adapters import replay
-from tests.sdk.durable.test_model_calls import REPLY, REQUEST, URL, World
+from runstate.llm import Meter
+from runstate.llm.accounts import accounting
+from runstate.llm.adapters.recording import replay
+from tests.sdk.durable.model_calls.test_model_calls import REPLY, REQUEST, URL, World
 from tests.sdk.support.workers import serving
 
 CALL = Decimal("0.0026")

@@ -15,13 +15,13 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import RetryLater, Runstate, StepContent, TaskFailedError, step
-from runstate._operations.billing import holds
-from runstate._operations.durable.history import store
-from runstate._operations.durable.history.upcast import Origin
-from runstate._transport.http import HttpClient
-from runstate.keys import canonical_json
+from runstate._core.identity.keys import canonical_json
+from runstate._core.transport.http import HttpClient
+from runstate.durable.history import store
+from runstate.durable.history.upcast import Origin
+from runstate.limits.billing import holds
 from runstate.llm import Meter
-from runstate.llm.adapters import room
+from runstate.llm.adapters.recording import room
 from runstate.llm.formats import items
 from tests.sdk.durable.scene import define
 from tests.sdk.llm.test_formats import response_of
@@ -274,7 +274,7 @@ def test_a_settlement_whose_record_fails_arrives_before_the_client_closes(world,
     monkeypatch.setattr(store, "BYTES_MAX", 10_000)
     monkeypatch.setattr(room, "RESPONSE_BYTES_MIN", 1)
     monkeypatch.setattr(holds, "POSTPONE_SECONDS", 0.3)
-    monkeypatch.setattr("runstate._session.session.CLOSE_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr("runstate._core.session.session.CLOSE_SECONDS", HANG_SECONDS)
     world.connect(lambda _: long_reply(), budget="5")
     with pytest.raises(TaskFailedError, match="history is full"):
         world.run(world.post)

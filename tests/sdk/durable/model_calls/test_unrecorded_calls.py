@@ -7,12 +7,12 @@ import httpx2
 import pytest
 
 from runstate import ConfigError, areceive, step
-from runstate._runtime.checking import is_checking
+from runstate._core.runtime.checking import is_checking
 from runstate.llm import Meter
 from runstate.llm.adapters import instrument
-from tests.sdk.durable.old_histories import OldHistory
+from tests.sdk.durable.history.old_histories import OldHistory
+from tests.sdk.durable.model_calls.test_first_run import warned as warned
 from tests.sdk.durable.scene import STUCK, wait_for
-from tests.sdk.durable.test_first_run import warned as warned
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")

@@ -9,9 +9,9 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, TaskFailedError, step
-from runstate._operations.durable.history import store
-from runstate._operations.durable.state.routines import ROUTINE
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
+from runstate.durable.history import store
+from runstate.durable.state.routines import ROUTINE
 from tests.sdk.durable.scene import STUCK, until, wait_for
 from tests.sdk.support.workers import serving
 

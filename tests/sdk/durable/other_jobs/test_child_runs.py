@@ -6,9 +6,9 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
-from runstate._operations.durable.history.upcast import Origin
-from runstate._runtime.loop import run_sync
-from runstate.verbs.queues.queue import Queue
+from runstate._core.runtime.loop import run_sync
+from runstate.durable.history.upcast import Origin
+from runstate.queues.queue import Queue
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving
 

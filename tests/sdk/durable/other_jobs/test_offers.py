@@ -9,7 +9,7 @@ from pydantic import BaseModel
 import runstate
 import runstate.testing
 from runstate import ConfigError, NotFoundError, ResultTooLargeError, areceive
-from runstate._session.session import Space
+from runstate._core.session.session import Space
 from tests.sdk.durable.scene import define, wait_for
 from tests.sdk.support.workers import serving
 

@@ -9,7 +9,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, TaskFailedError, step
-from runstate._operations.durable.state.routines import ROUTINE
+from runstate.durable.state.routines import ROUTINE
 from tests.sdk.durable.scene import STUCK, until, wait_for
 from tests.sdk.support.workers import serving
 

@@ -6,11 +6,11 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import BudgetExceededError, ConfigError, TimeoutError, Waiting
-from runstate._operations.billing import charges
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
+from runstate._core.work import charges
 from runstate.testing import server
-from tests.sdk.verbs.capacity.support import money
-from tests.sdk.verbs.capacity.support import rs as rs
+from tests.sdk.limits.capacity.support import money
+from tests.sdk.limits.capacity.support import rs as rs
 
 
 def test_call_waits_for_reserved_money_but_not_for_spent_money(rs):

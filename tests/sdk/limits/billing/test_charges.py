@@ -181,7 +181,7 @@ def test_jobs_that_gather_no_longer_needs_are_charged(rs: Runstate, memory: Serv
 def test_a_thread_left_running_at_shutdown_is_charged(
     rs: Runstate, decorated: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runstate._operations.consuming.consumer.CHARGE_WAIT_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr("runstate.queues.worker.consumer.CHARGE_WAIT_SECONDS", HANG_SECONDS)
     started, finish = threading.Event(), threading.Event()
     priced: dict[str, Any] = {"name": "llm", "reserve": 0.02, "cost": float}
 

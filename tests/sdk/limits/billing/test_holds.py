@@ -6,13 +6,13 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import Runstate, TimeoutError, UnavailableError
-from runstate._operations import acquire
-from runstate._operations.billing.holds import acquire_hold
-from runstate._runtime.loop import private_loop, run_async, run_sync
+from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate.limits import acquire
+from runstate.limits.billing.holds import acquire_hold
+from tests.sdk.limits.capacity.support import held, money, taken
+from tests.sdk.limits.capacity.support import rs as rs
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
-from tests.sdk.verbs.capacity.support import held, money, taken
-from tests.sdk.verbs.capacity.support import rs as rs
 
 ALL = {
     "quotas": [{"name": "x", "units": 4}],

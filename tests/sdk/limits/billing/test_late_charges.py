@@ -7,10 +7,10 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import UnavailableError
-from runstate._operations import background_retry
-from runstate._operations.billing import charges
-from runstate._runtime.loop import private_loop, run_sync
-from runstate._session.session import Space
+from runstate._core.runtime.loop import private_loop, run_sync
+from runstate._core.session import background_retry
+from runstate._core.session.session import Space
+from runstate._core.work import charges
 from runstate.codes import map_error
 from runstate.testing import server
 

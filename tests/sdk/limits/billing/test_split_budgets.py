@@ -17,10 +17,10 @@ from runstate import (
     report_cost,
     use,
 )
-from runstate._operations.billing import spending
 from runstate.handles import budgets
+from runstate.limits.billing.budget_settings import parse_budget
+from runstate.runs import spending
 from runstate.testing import server
-from runstate.verbs.budget_settings import parse_budget
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving
 

@@ -11,9 +11,9 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, RunstateError, StoppedError, TaskFailedError, TimeoutError, report_cost, report_units
+from tests.sdk.limits.capacity.support import money, taken
+from tests.sdk.limits.capacity.support import rs as rs
 from tests.sdk.support.workers import serving
-from tests.sdk.verbs.capacity.support import money, taken
-from tests.sdk.verbs.capacity.support import rs as rs
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_async_stream_block_and_cancelled_call(rs):
 @pytest.mark.slow
 def test_stream_that_is_open_at_exit_is_settled(rs):
     program = "import pickle, sys, runstate; rs = pickle.load(sys.stdin.buffer); "
-    program += f"from runstate._runtime import loop; loop.EXIT_SECONDS = {HANG_SECONDS}; "
+    program += f"from runstate._core.runtime import loop; loop.EXIT_SECONDS = {HANG_SECONDS}; "
     program += "stream = rs.limit('x', lambda: (yield runstate.report_units(7)), units=2, cost=len)(); next(stream)"
     done = subprocess.run(
         [sys.executable, "-c", program], input=pickle.dumps(rs), capture_output=True, check=True, timeout=HANG_SECONDS

@@ -7,8 +7,8 @@ import uuid
 import pytest
 
 from runstate import ConfigError, TimeoutError
-from tests.sdk.verbs.capacity.support import held, taken
-from tests.sdk.verbs.capacity.support import rs as rs
+from tests.sdk.limits.capacity.support import held, taken
+from tests.sdk.limits.capacity.support import rs as rs
 
 
 class Plan(str, enum.Enum):  # noqa: UP042  its `str()` differs from its value

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from runstate import TimeoutError
-from runstate._transport.retrying import Transport
+from runstate._core.transport.retrying import Transport
 
 STRETCHED_SECONDS = 120
 RENEWAL_SECONDS = 40

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runstate import ConfigError, OnceFailedError, Runstate
-from runstate.keys import work_key
+from runstate._core.identity.keys import work_key
 
 
 @dataclass

@@ -8,10 +8,10 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import BudgetExceededError, OnceFailedError, Runstate
-from runstate._operations import once
-from runstate._runtime.loop import run_sync
-from runstate._session.lease_renewer import LeaseRenewer
-from runstate.keys import work_key
+from runstate._core.identity.keys import work_key
+from runstate._core.runtime.loop import run_sync
+from runstate._core.session.lease_renewer import LeaseRenewer
+from runstate.limits.once import held_keys
 
 pytestmark = pytest.mark.slow
 
@@ -65,8 +65,8 @@ def test_a_stored_count_of_unstarted_attempts_is_subtracted(rs: Runstate) -> Non
         raise LookupError("no such company")
 
     target = {"scopeId": rs.run_id(), "key": work_key("research", ())}
-    held = run_sync(once.acquire(rs._space, target, "once", 600))
-    run_sync(held.finish("fail", error="refused [attempts that never started: 1]", maxAttempts=once.ATTEMPTS_MAX))
+    held = run_sync(held_keys.acquire(rs._space, target, "once", 600))
+    run_sync(held.finish("fail", error="refused [attempts that never started: 1]", maxAttempts=held_keys.ATTEMPTS_MAX))
     for expected in (LookupError, OnceFailedError, OnceFailedError):
         with pytest.raises(expected, match="no such company") as caught:
             research()

@@ -8,8 +8,8 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import UnavailableError
-from runstate._session import lease_renewer, retry
-from runstate._session.session import Space
+from runstate._core.session import lease_renewer, retry
+from runstate._core.session.session import Space
 
 
 @pytest.fixture

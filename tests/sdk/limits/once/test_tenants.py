@@ -11,11 +11,11 @@ import pytest
 
 import runstate
 from runstate import ConfigError, Runstate
-from runstate._operations.durable.history.upcast import Origin
-from runstate._runtime.plain_data import digest_captured
-from runstate.keys import work_key
+from runstate._core.identity.keys import work_key
+from runstate._core.identity.plain_data import digest_captured
+from runstate.durable.history.upcast import Origin
 from tests.sdk.durable.scene import Scene
-from tests.sdk.verbs.once.test_once_ignore import RunContext, live
+from tests.sdk.limits.once.test_once_ignore import RunContext, live
 
 
 @dataclass

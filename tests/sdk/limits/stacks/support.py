@@ -10,9 +10,9 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
-from runstate._operations.billing import holds
-from runstate._runtime.loop import private_loop, run_sync
-from runstate._session.session import Space
+from runstate._core.runtime.loop import private_loop, run_sync
+from runstate._core.session.session import Space
+from runstate.limits.billing import holds
 from runstate.testing import Server, server
 
 FOUR = ("once", "limit", "slots", "budget")

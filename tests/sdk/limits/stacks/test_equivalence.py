@@ -8,9 +8,9 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
-from runstate._runtime.loop import run_sync
-from runstate.verbs import wrapper
-from tests.sdk.verbs.stacks.support import (
+from runstate._core.runtime.loop import run_sync
+from runstate.limits.calls import wrapper
+from tests.sdk.limits.stacks.support import (
     FOUR,
     KEY_LEASE_SECONDS,
     SLOT_LEASE_SECONDS,

@@ -6,10 +6,10 @@ import itertools
 import pytest
 
 import runstate
-from runstate._runtime.loop import private_loop
-from runstate._session.session import Space
-from runstate.verbs.calls import stacks
-from tests.sdk.verbs.stacks.support import FOUR, HOLD_LEASE_SECONDS, KEY_LEASE_SECONDS, world
+from runstate._core.runtime.loop import private_loop
+from runstate._core.session.session import Space
+from runstate.limits.calls import stacks
+from tests.sdk.limits.stacks.support import FOUR, HOLD_LEASE_SECONDS, KEY_LEASE_SECONDS, world
 
 pytestmark = pytest.mark.slow
 
@@ -191,8 +191,8 @@ def test_ctrl_c_between_two_decorators_releases_the_inner_ones(monkeypatch):
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_a_recursive_call_is_a_deadlock(kind, monkeypatch):
-    monkeypatch.setattr("runstate._operations.deadlocks.waits.CHECK_SECONDS", (0.02, 0.05))
-    monkeypatch.setattr("runstate._operations.deadlocks.reports.REPORT_SECONDS", (0.02, 0.05))
+    monkeypatch.setattr("runstate._core.waits.deadlocks.waits.CHECK_SECONDS", (0.02, 0.05))
+    monkeypatch.setattr("runstate._core.waits.deadlocks.reports.REPORT_SECONDS", (0.02, 0.05))
     with world(("limit", "slots", "budget"), kind) as w:
         w.body = w.function
         with pytest.raises(runstate.DeadlockError):

@@ -8,9 +8,9 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
-from runstate.verbs.calls import stacks
+from runstate.limits.calls import stacks
+from tests.sdk.limits.stacks.support import FOUR, record_writes, world
 from tests.sdk.support.workers import serving
-from tests.sdk.verbs.stacks.support import FOUR, record_writes, world
 
 MERGED = ["calls/begin", "calls/end"]
 SINGLE_BEGINS = ["once/acquire", "allowances/wait", "permits/acquire", "budgets/reserve"]

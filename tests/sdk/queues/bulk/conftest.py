@@ -9,7 +9,7 @@ import pytest
 
 from chaos.harness.cluster import Space
 from runstate import Runstate
-from runstate._transport.http import HttpClient, Response
+from runstate._core.transport.http import HttpClient, Response
 from tests.sdk.support.settings import options
 
 
@@ -69,7 +69,9 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> Traffic:
         return response
 
     monkeypatch.setattr(HttpClient, "send", recording)
-    monkeypatch.setattr("runstate._session.cancellations.INTERVAL_SECONDS", 3600)  # its polls would count as writes
+    monkeypatch.setattr(
+        "runstate._core.session.cancellations.INTERVAL_SECONDS", 3600
+    )  # its polls would count as writes
     return recorded
 
 

@@ -9,9 +9,9 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import ConflictError, Runstate
-from runstate._session import batch
-from runstate._session.retry import retry_busy
-from tests.sdk.bulk.conftest import Traffic
+from runstate._core.session import batch
+from runstate._core.session.retry import retry_busy
+from tests.sdk.queues.bulk.conftest import Traffic
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 

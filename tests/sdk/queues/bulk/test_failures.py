@@ -10,11 +10,11 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import AsyncRunstate, Delivery, MailboxRef, Runstate, RunstateError, TaskTicket
-from runstate._operations.consuming import deliveries
-from runstate._session import lease_renewer
-from runstate._transport import idempotency
-from runstate._transport.http import NoResponse
-from tests.sdk.bulk.conftest import Operation, Traffic
+from runstate._core.session import lease_renewer
+from runstate._core.transport import idempotency
+from runstate._core.transport.http import NoResponse
+from runstate._core.work import deliveries
+from tests.sdk.queues.bulk.conftest import Operation, Traffic
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
@@ -110,7 +110,7 @@ def test_thread_local_state_does_not_reach_the_next_job(client: Runstate, name: 
 def test_a_worker_can_reuse_threads_which_end_with_it(
     shared_space: Space, client: Runstate, name: str, monkeypatch: pytest.MonkeyPatch, entry: str
 ) -> None:
-    monkeypatch.setattr("runstate._runtime.threads.IDLE_SECONDS", 3600)
+    monkeypatch.setattr("runstate._core.runtime.threads.IDLE_SECONDS", 3600)
     used, stop = list[threading.Thread](), threading.Event()
 
     def work(*_: object) -> None:
@@ -142,7 +142,7 @@ def test_a_consumer_that_is_cancelled_before_a_response_leaves_no_lease(
     if during == "/renew":  # as after a long poll that waited for a third of the lease
         monkeypatch.setattr(deliveries, "is_due", lambda lease: True)
         monkeypatch.setattr(lease_renewer, "is_due", lambda lease: True)
-    monkeypatch.setattr("runstate._operations.consuming.intake.PROMPT_SECONDS", 60)
+    monkeypatch.setattr("runstate.queues.worker.intake.PROMPT_SECONDS", 60)
     applied = threading.Event()
 
     async def withhold(operations: list[Operation]) -> None:

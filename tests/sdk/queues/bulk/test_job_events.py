@@ -10,9 +10,9 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import CursorExpiredError, NotFoundError, RunEvent, Runstate
+from runstate.queues.jobs import job_events
 from runstate.testing import Server
-from runstate.verbs import job_events
-from tests.sdk.bulk.conftest import Traffic
+from tests.sdk.queues.bulk.conftest import Traffic
 
 
 class Worker:

@@ -7,10 +7,10 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import context
-from runstate._session import cancellations
-from runstate._transport.http import SHED_CODE, HttpClient, Response
+from runstate._core.session import cancellations
+from runstate._core.transport.http import SHED_CODE, HttpClient, Response
+from runstate.runs import run
 from runstate.testing import server
-from runstate.verbs import runs
 from tests.sdk.support.workers import serving
 
 
@@ -47,7 +47,7 @@ def checks(monkeypatch):
     monkeypatch.setattr(HttpClient, "send", record)
     monkeypatch.setattr(cancellations, "INTERVAL_SECONDS", 0.02)
     monkeypatch.setattr(cancellations, "REPLACE_SECONDS", 0)
-    monkeypatch.setattr(runs, "POLL_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(run, "POLL_INTERVAL_SECONDS", 0.05)
     return seen
 
 

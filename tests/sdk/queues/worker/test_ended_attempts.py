@@ -10,7 +10,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import LeaseLostError, RunstateError, StoppedError, TaskFailedError, use
-from runstate._runtime.loop import run_sync
+from runstate._core.runtime.loop import run_sync
 from runstate.llm import Meter
 from tests.sdk.support.workers import serving
 

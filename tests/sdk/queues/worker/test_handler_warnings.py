@@ -6,7 +6,7 @@ import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import Job, RetryLater, TimeoutError, sse
-from runstate._runtime import worker_loop
+from runstate._core.runtime import worker_loop
 from tests.sdk.support.workers import serving
 
 

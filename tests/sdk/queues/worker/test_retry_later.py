@@ -8,9 +8,9 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import ConfigError, RetryLater, context, report_cost
+from tests.sdk.limits.capacity.support import held, money
+from tests.sdk.limits.capacity.support import rs as rs
 from tests.sdk.support.workers import serving
-from tests.sdk.verbs.capacity.support import held, money
-from tests.sdk.verbs.capacity.support import rs as rs
 
 
 def test_postponed_job_frees_its_worker_and_uses_no_attempt(client, name, caplog):

@@ -10,8 +10,8 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import BudgetExceededError, NotFoundError, Runstate
-from runstate._operations.call_tracking import never_started
-from runstate._operations.consuming import refusals
+from runstate._core.work.call_tracking import never_started
+from runstate.queues.worker import refusals
 from runstate.testing import server
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 import runstate.testing
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, TaskFailedError
-from runstate._operations.consuming.deliveries import LeasedMessage
+from runstate._core.work.deliveries import LeasedMessage
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
@@ -242,7 +242,7 @@ DAEMON_WORKER = f"""
 import asyncio, atexit, threading
 atexit.register(lambda: worker.join(1))  # after the SDK's own handler, so that the thread has time to complain
 import runstate as rs
-from runstate._runtime import loop
+from runstate._core.runtime import loop
 loop.EXIT_SECONDS = {HANG_SECONDS}
 loop.CUT_OFF_SECONDS = {HANG_SECONDS}
 busy = threading.Event()
@@ -266,7 +266,7 @@ def test_worker_in_a_daemon_thread_ends_quietly():
 INTERRUPTED_WORKER = f"""
 import asyncio, os, sys, threading
 import runstate as rs
-from runstate._runtime import loop
+from runstate._core.runtime import loop
 loop.LAST_REQUESTS_SECONDS = {HANG_SECONDS}
 loop.CUT_OFF_SECONDS = {HANG_SECONDS}
 rs.configure(run="exit")
@@ -310,7 +310,7 @@ def test_exit_returns_the_jobs_and_once_keys_of_a_daemon_thread_but_a_forked_chi
 EXIT_DURING_A_TOOL = f"""
 import asyncio, atexit, threading, time
 import runstate as rs
-from runstate._runtime import loop
+from runstate._core.runtime import loop
 loop.LAST_REQUESTS_SECONDS = {HANG_SECONDS}
 loop.CUT_OFF_SECONDS = {HANG_SECONDS}
 atexit.register(time.sleep, 0.5)  # between the end of Python's thread pools and that of the SDK

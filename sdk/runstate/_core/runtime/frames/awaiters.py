@@ -25,8 +25,9 @@ from itertools import dropwhile, islice
 from types import FrameType
 from typing import Any
 
-from runstate._runtime import clock, frame_leases
-from runstate._runtime.definitions import closure
+from runstate._core.identity.definitions import closure
+from runstate._core.runtime import clock
+from runstate._core.runtime.frames import frame_leases
 
 SCAN_SECONDS = 0.2  # how long a scan of all threads is reused
 BLOCKING_CALL_DEPTH = 4  # the most frames between a blocking call of the standard library and its lock
@@ -181,7 +182,7 @@ def _completed_by(frame: FrameType) -> Iterator[Any]:
         yield frame.f_locals["self"].future
     elif is_in(frame, "threading", "_bootstrap_inner"):
         yield frame.f_locals["self"]
-    elif is_in(frame, "runstate._runtime.threads", "run"):
+    elif is_in(frame, "runstate._core.runtime.threads", "run"):
         yield closure(frame.f_locals["settle"])["outcome"]
 
 

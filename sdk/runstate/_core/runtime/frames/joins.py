@@ -15,8 +15,8 @@ from itertools import islice
 from types import FrameType
 from typing import Any
 
-from runstate._runtime import frame_leases
-from runstate._runtime.awaiters import BLOCKING_CALL_DEPTH, coroutines, frame_values, is_in, module_of
+from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime.frames.awaiters import BLOCKING_CALL_DEPTH, coroutines, frame_values, is_in, module_of
 
 UNKNOWN_INTERNALS = (AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 

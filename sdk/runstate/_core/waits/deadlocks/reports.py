@@ -11,11 +11,11 @@ from itertools import islice
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import unquote
 
-from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report
-from runstate._session.lease import Lease
-from runstate._session.session import Space, all_sessions
-from runstate._transport.encoding import drop_none
+from runstate._core.runtime.loop import private_loop
+from runstate._core.runtime.reporting import report
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space, all_sessions
+from runstate._core.transport.encoding import drop_none
 from runstate.errors import ConfigError, DeadlockError, RunstateError
 
 REPORT_SECONDS = (1.0, 5.0)  # initial and longest delay between reports; the cluster keeps one for 15 s

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from itertools import count
 from typing import Any
 
-from runstate._operations.deadlocks import reports
-from runstate._runtime import awaiters, frame_leases
-from runstate._session.lease import Lease
-from runstate._session.session import Space
+from runstate._core.runtime.frames import awaiters, frame_leases
+from runstate._core.session.lease import Lease
+from runstate._core.session.session import Space
+from runstate._core.waits.deadlocks import reports
 from runstate.errors import DeadlockError, TimeoutError
 
 CHECK_SECONDS = (1.0, 5.0)  # delay before the first search for blocked leases, and the longest between searches

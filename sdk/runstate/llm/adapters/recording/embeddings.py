@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from runstate._operations.durable.history.rules import HANDLER
-from runstate._operations.durable.state.routines import Routine, keeping_busy, outside_history
-from runstate._runtime import tracing
-from runstate._runtime.checking import refuse_in_check
-from runstate._runtime.reporting import report_once
+from runstate._core.runtime import tracing
+from runstate._core.runtime.checking import refuse_in_check
+from runstate._core.runtime.reporting import report_once
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.state.routines import Routine, keeping_busy, outside_history
 from runstate.llm.adapters.bodies import with_body
 from runstate.llm.adapters.exchanges import Exchange
-from runstate.llm.adapters.recorded_form import recorded_headers, secrets_of
-from runstate.llm.adapters.replay import Send
-from runstate.llm.adapters.request_identity import Identity
+from runstate.llm.adapters.recording.recorded_form import recorded_headers, secrets_of
+from runstate.llm.adapters.recording.replay import Send
+from runstate.llm.adapters.recording.request_identity import Identity
 from runstate.llm.refusals import before_sending
 
 

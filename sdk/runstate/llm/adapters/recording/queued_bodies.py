@@ -7,9 +7,9 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
-from runstate._operations.durable.engine.calls import DurableCall, run_blocking
-from runstate._operations.durable.engine.gate import UNREAD_SECONDS
-from runstate._runtime import clock
+from runstate._core.runtime import clock
+from runstate.durable.engine.calls import DurableCall, run_blocking
+from runstate.durable.engine.gate import UNREAD_SECONDS
 from runstate.llm.adapters.bodies import derive
 
 Item = bytes | Callable[[], Awaitable[None]] | BaseException | None  # a chunk, a wait, or the end of the body

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from runstate._operations.durable.state.routines import Routine
+from runstate.durable.state.routines import Routine
 from runstate.llm.formats.fields import Json, text_at
 from runstate.llm.readers import reader_for
 from runstate.llm.stored_context import context_tokens, remember_context

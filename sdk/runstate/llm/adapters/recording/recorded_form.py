@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from runstate._operations.durable.history.exceptions import redact
+from runstate.durable.history.exceptions import redact
 from runstate.llm.formats import rate_limits
 
 RETRIED_SECONDS_MAX = 120  # clients give up on a longer delay

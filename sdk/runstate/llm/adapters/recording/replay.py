@@ -18,33 +18,33 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable.engine import gate, turns
-from runstate._operations.durable.engine.calls import DurableCall, run_blocking
-from runstate._operations.durable.history import exceptions
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.restarts import Restart
-from runstate._operations.durable.state.routines import Routine, outside_history
-from runstate._operations.durable.tries import ends_attempt
-from runstate._operations.durable.warnings.divergence import Made
-from runstate._operations.durable.warnings.tools import explain_tools
-from runstate._operations.streams.choices import UNSTREAMED
-from runstate._runtime import clock, tracing
-from runstate._runtime.reporting import report, report_once
+from runstate._core.runtime import clock, tracing
+from runstate._core.runtime.reporting import report, report_once
+from runstate._core.runtime.signals import Flag
+from runstate.durable.engine import gate, turns
+from runstate.durable.engine.calls import DurableCall, run_blocking
+from runstate.durable.history import exceptions
+from runstate.durable.history.rules import Record
+from runstate.durable.state.restarts import Restart
+from runstate.durable.state.routines import Routine, outside_history
+from runstate.durable.tries import ends_attempt
+from runstate.durable.warnings.divergence import Made
+from runstate.durable.warnings.tools import explain_tools
 from runstate.errors import LeaseLostError, StoppedError
 from runstate.llm.adapters.bodies import AsyncBody, with_body
 from runstate.llm.adapters.exchanges import Exchange
-from runstate.llm.adapters.queued_bodies import Item, Items, queued_body
-from runstate.llm.adapters.recalled_context import recall_context
-from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
-from runstate.llm.adapters.request_identity import Identity
-from runstate.llm.adapters.room import Room
-from runstate.llm.adapters.streamed_call import StreamedCall
-from runstate.llm.adapters.thinking import without_stale_thinking
+from runstate.llm.adapters.recording.queued_bodies import Item, Items, queued_body
+from runstate.llm.adapters.recording.recalled_context import recall_context
+from runstate.llm.adapters.recording.recorded_form import recorded_headers, replayed_headers, secrets_of
+from runstate.llm.adapters.recording.request_identity import Identity
+from runstate.llm.adapters.recording.room import Room
+from runstate.llm.adapters.recording.streamed_call import StreamedCall
+from runstate.llm.adapters.recording.thinking import without_stale_thinking
 from runstate.llm.formats.fields import Json, object_at, parse, text_at
 from runstate.llm.formats.summaries import Summary
 from runstate.llm.readers import BodyReader
 from runstate.llm.refusals import before_sending, was_not_sent
-from runstate.signals import Flag
+from runstate.streams.choices import UNSTREAMED
 
 Prepare = Callable[[Any, Json], Exchange]  # takes a request and its parsed body
 Send = Callable[[Exchange], Any]  # sends it through the meter

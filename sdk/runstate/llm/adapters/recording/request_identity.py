@@ -6,9 +6,9 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import takewhile
 
-from runstate._operations.durable.warnings.divergence import ALL_MESSAGES
-from runstate.keys import canonical_json
-from runstate.llm.adapters.prefix_hasher import PrefixHasher
+from runstate._core.identity.keys import canonical_json
+from runstate.durable.warnings.divergence import ALL_MESSAGES
+from runstate.llm.adapters.recording.prefix_hasher import PrefixHasher
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import Conversation
 from runstate.llm.formats.fields import Json, objects_at, text_at

@@ -11,15 +11,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
-from runstate._operations.durable.engine.calls import DurableCall
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.routines import Execution
-from runstate._runtime.sync_bridge import in_a_loop
+from runstate._core.runtime.signals import Flag
+from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate.durable.engine.calls import DurableCall
+from runstate.durable.history.rules import Record
+from runstate.durable.state.routines import Execution
 from runstate.errors import NonRetryableError
 from runstate.llm.formats.embeddings import count_numbers
 from runstate.llm.formats.fields import Json, text_at
 from runstate.llm.usage import Api
-from runstate.signals import Flag
 
 RESPONSE_BYTES_MIN = 256 << 10  # about 100,000 tokens, or 10,000 streamed ones
 _BYTES_PER_NUMBER = 14  # in a history, which compresses its 17 digits

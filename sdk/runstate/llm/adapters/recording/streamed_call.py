@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from runstate._operations.durable.state.routines import Routine
-from runstate._operations.streams.call_parts import show_results
-from runstate._operations.streams.job_streams import JobStream, hash_text
-from runstate._operations.streams.parts import Part
+from runstate.durable.state.routines import Routine
 from runstate.llm.formats.fields import Json
 from runstate.llm.formats.reasoning import reasoning_in
 from runstate.llm.formats.summaries import Summary
 from runstate.llm.formats.tool_results import latest_results
 from runstate.llm.usage import Api
+from runstate.streams.call_parts import show_results
+from runstate.streams.job_streams import JobStream, hash_text
+from runstate.streams.parts import Part
 
 
 class StreamedCall:

@@ -6,9 +6,9 @@
 
 import { createHash } from 'node:crypto';
 import { types } from 'node:util';
-import { isTemporal, show } from './arguments.js';
-import { ConfigError } from './errors.js';
-import { type Dialect, NotJson, stringify } from './json.js';
+import { isTemporal, show } from '../../config/arguments.js';
+import { ConfigError } from '../../errors.js';
+import { type Dialect, NotJson, stringify } from '../runtime/json.js';
 
 export const KEY_CHARACTERS = 255; // limit on the string that a `key` function returns
 

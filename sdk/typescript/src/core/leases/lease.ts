@@ -8,9 +8,9 @@
  * With `outageGrace`, the lease of a job or a `once` call is lost only that much later, unless the cluster rejects it.
  */
 
-import { isUnserved } from '../codes.js';
-import type { Config } from '../config.js';
-import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
+import { isUnserved } from '../../codes.js';
+import type { Config } from '../../config/config.js';
+import { LeaseLostError, type RunstateError, StoppedError } from '../../errors.js';
 import type { Background } from '../runtime/background.js';
 import { instant, now } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';

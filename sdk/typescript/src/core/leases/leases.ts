@@ -1,7 +1,7 @@
 /** The leases of one client. */
 
-import type { Config } from '../config.js';
-import { LeaseLostError, UnavailableError } from '../errors.js';
+import type { Config } from '../../config/config.js';
+import { LeaseLostError, UnavailableError } from '../../errors.js';
 import type { Background } from '../runtime/background.js';
 import { elapsedSince } from '../runtime/clock.js';
 import { abortable } from '../runtime/signals.js';

@@ -1,9 +1,9 @@
 /** The messages between the renewer and the thread of the user's code. */
 
 import type { MessagePort } from 'node:worker_threads';
-import { mapError } from '../codes.js';
-import type { TransportConfig } from '../config.js';
-import { type ErrorFields, LeaseLostError, type RunstateError } from '../errors.js';
+import { mapError } from '../../codes.js';
+import type { TransportConfig } from '../../config/config.js';
+import { type ErrorFields, LeaseLostError, type RunstateError } from '../../errors.js';
 import type { Instant } from '../runtime/clock.js';
 import type { timings } from '../runtime/timings.js';
 import type { MemberList } from '../transport/members.js';

@@ -2,8 +2,8 @@
 
 import { once } from 'node:events';
 import { MessageChannel, type MessagePort, receiveMessageOnPort, Worker } from 'node:worker_threads';
-import type { Config } from '../config.js';
-import { LeaseLostError, type RunstateError } from '../errors.js';
+import type { Config } from '../../config/config.js';
+import { LeaseLostError, type RunstateError } from '../../errors.js';
 import { outsideCalls } from '../runtime/call-state.js';
 import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';

@@ -8,7 +8,7 @@
  */
 
 import type { MessagePort } from 'node:worker_threads';
-import { InternalError, RunstateError } from '../errors.js';
+import { InternalError, RunstateError } from '../../errors.js';
 import { clamp, type Instant, instant, now, startTimer, uniform } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug, describeError } from '../runtime/log.js';

@@ -5,9 +5,11 @@
  * keeps running under the cluster's, with one warning. Values that the resource never had are a conflict.
  */
 
-import { checkCount, show } from '../arguments.js';
-import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
-import { AuthError, ConfigError, ConflictError, NotFoundError } from '../errors.js';
+import { checkCount, show } from '../../config/arguments.js';
+import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../../config/durations.js';
+import { AuthError, ConfigError, ConflictError, NotFoundError } from '../../errors.js';
+import type { Space } from '../session/space.js';
+import { compareSettings, IMMUTABLE } from './differences.js';
 import {
   getByName,
   type Kind,
@@ -16,10 +18,8 @@ import {
   type ResourceOf,
   type SettingsOf,
   withCurrent,
-} from '../operations/lookup.js';
-import { update } from '../operations/resource-settings.js';
-import type { Space } from '../session/space.js';
-import { compareSettings, IMMUTABLE } from './differences.js';
+} from './lookup.js';
+import { update } from './resource-settings.js';
 
 const AGENT_ATTEMPTS = 10; // with the default backoff, they outlast an outage of at least four minutes
 

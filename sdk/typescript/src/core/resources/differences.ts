@@ -1,11 +1,11 @@
 /** Explains how a resource differs from its declaration, in the options and units of its verb. */
 
 import { inspect, isDeepStrictEqual } from 'node:util';
-import { formatAmount, minorToDecimal, minorUnit, parseAmount } from '../money.js';
-import { getByName, type Kind, type ResourceOf, type SettingsOf } from '../operations/lookup.js';
-import { isBelowSoftLimit, NOUNS } from '../operations/resource-settings.js';
+import { formatAmount, minorToDecimal, minorUnit, parseAmount } from '../runtime/money.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
+import { getByName, type Kind, type ResourceOf, type SettingsOf } from './lookup.js';
+import { isBelowSoftLimit, NOUNS } from './resource-settings.js';
 
 /** The request fields that no update can change. */
 export const IMMUTABLE: readonly string[] = ['currency', 'scale', 'perRun', 'byTag'];

@@ -1,7 +1,7 @@
 /** Validates the key that selects one tenant's, host's or model's share of a quota or pool. */
 
-import { show } from '../arguments.js';
-import { ConfigError } from '../errors.js';
+import { show } from '../../config/arguments.js';
+import { ConfigError } from '../../errors.js';
 
 const KEY_CHARACTERS = 512;
 

@@ -5,7 +5,7 @@
  * go through `withCurrent`, which costs nothing until one fails.
  */
 
-import { NotFoundError } from '../errors.js';
+import { NotFoundError } from '../../errors.js';
 import type { Space } from '../session/space.js';
 import { type BodyOf, operation, type RequestParts, type ResponseOf, type Wire } from '../transport/routes.js';
 

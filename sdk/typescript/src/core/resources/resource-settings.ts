@@ -4,9 +4,9 @@
  * A name is looked up again for each change, because another process may have replaced the resource.
  */
 
-import { checkName } from '../arguments.js';
-import { ConfigError, ConflictError, ValidationError } from '../errors.js';
-import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../money.js';
+import { checkName } from '../../config/arguments.js';
+import { ConfigError, ConflictError, ValidationError } from '../../errors.js';
+import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../runtime/money.js';
 import type { Space } from '../session/space.js';
 import type { ResponseOf, Wire } from '../transport/routes.js';
 import { type Kind, mailboxIdOf, putByName, type ResourceOf, type SettingsOf, uncache } from './lookup.js';

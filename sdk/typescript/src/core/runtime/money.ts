@@ -1,7 +1,7 @@
 /** Exact amounts of money. Inside the SDK, an amount is a `bigint` that counts 10^-12 of a major unit. */
 
-import { checkCount, show } from './arguments.js';
-import { ConfigError } from './errors.js';
+import { checkCount, show } from '../../config/arguments.js';
+import { ConfigError } from '../../errors.js';
 
 /** An amount in major units, such as dollars: `0.4`, `'0.40'` or `50n`. */
 export type Amount = number | string | bigint;

@@ -1,6 +1,6 @@
 /** The retry loop for everything above the transport, which has already retried within the client's `timeout`. */
 
-import type { RunstateError } from '../errors.js';
+import type { RunstateError } from '../../errors.js';
 import { now, sleep, uniform } from './clock.js';
 
 export interface Retries<T> {

@@ -1,14 +1,14 @@
 /** Finishes requests in the background after an outage or an abort. */
 
-import { hasCode, isOutage, isTransient, mayHaveApplied } from '../codes.js';
-import { LeaseLostError, RunstateError, UnavailableError } from '../errors.js';
+import { hasCode, isOutage, isTransient, mayHaveApplied } from '../../codes.js';
+import { LeaseLostError, RunstateError, UnavailableError } from '../../errors.js';
 import { spareMs } from '../leases/grace.js';
 import { sleep, waitAtMost } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';
 import { type Retries, retry } from '../runtime/retry.js';
-import type { Space } from '../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
+import type { Space } from './space.js';
 
 const FIRST_RETRY_MS = 1000;
 const CHECK_MS = 1000; // a renewal can also bring the end of a lease forward

@@ -1,7 +1,7 @@
 /** Sends many writes at once, and retries writes while the cluster is busy. */
 
-import { hasCode } from '../codes.js';
-import { type RunstateError, TimeoutError, UnsupportedError } from '../errors.js';
+import { hasCode } from '../../codes.js';
+import { type RunstateError, TimeoutError, UnsupportedError } from '../../errors.js';
 import { now, sleep, uniform } from '../runtime/clock.js';
 import { backoff, type Retries, retry } from '../runtime/retry.js';
 import { memberResponse, responseError } from '../transport/responses.js';

@@ -1,8 +1,14 @@
 /** The state that one client's handles and verbs share: settings, identity, connections and leases. */
 
 import { randomBytes } from 'node:crypto';
-import { type Config, type JobFailure, mergeOptions, resolveConfig, type RunstateOptions } from '../config.js';
-import { UnavailableError } from '../errors.js';
+import {
+  type Config,
+  type JobFailure,
+  mergeOptions,
+  resolveConfig,
+  type RunstateOptions,
+} from '../../config/config.js';
+import { UnavailableError } from '../../errors.js';
 import { Leases } from '../leases/leases.js';
 import { Background } from '../runtime/background.js';
 import { isChecking } from '../runtime/checking.js';

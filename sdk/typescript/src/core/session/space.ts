@@ -1,6 +1,6 @@
 /** A session bound to one space. Every handle and verb sends its requests through one. */
 
-import { isOutage } from '../codes.js';
+import { isOutage } from '../../codes.js';
 import { graceLeftMs } from '../leases/grace.js';
 import type { Grant, Lease } from '../leases/lease.js';
 import { refuseInCheck } from '../runtime/checking.js';

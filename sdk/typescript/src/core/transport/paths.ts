@@ -6,7 +6,7 @@
  * cannot, but their paths hold only IDs.
  */
 
-import { ValidationError } from '../errors.js';
+import { ValidationError } from '../../errors.js';
 
 const ESCAPE = /%(?!3A)/; // a colon is common in keys, and means the same after decoding
 const MOVABLE = /%2F|\/\.\.?(?:\/|$)/;

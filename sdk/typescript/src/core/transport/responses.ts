@@ -1,8 +1,8 @@
 /** Converts error responses to errors. */
 
-import { mapError } from '../codes.js';
-import type { RunstateError } from '../errors.js';
-import { isPlainObject } from '../json.js';
+import { mapError } from '../../codes.js';
+import type { RunstateError } from '../../errors.js';
+import { isPlainObject } from '../runtime/json.js';
 import type { Response } from './http.js';
 import type { Wire } from './routes.js';
 

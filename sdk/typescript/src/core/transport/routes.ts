@@ -1,7 +1,7 @@
 /** Types that check each request against the generated schema, and the URL of a request. */
 
-import { show } from '../arguments.js';
-import { ValidationError } from '../errors.js';
+import { show } from '../../config/arguments.js';
+import { ValidationError } from '../../errors.js';
 import type { components } from './schema.js';
 
 /** A request or response body, by its name in the OpenAPI document. */

@@ -10,16 +10,16 @@
  * thousands of new connections would add to the overload.
  */
 
-import { hasCode, isOutage } from '../codes.js';
-import type { TransportConfig } from '../config.js';
-import { ConfigError, RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
-import { isPlainObject, NotJson, stringify } from '../json.js';
-import { chooseProxies } from '../proxy.js';
+import { hasCode, isOutage } from '../../codes.js';
+import type { TransportConfig } from '../../config/config.js';
+import { chooseProxies } from '../../config/forward-proxy.js';
+import { ConfigError, RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../../errors.js';
+import { VERSION } from '../../version.js';
 import { clamp, type Instant, instant, now, sleep, startIoTimer, waitAtMost } from '../runtime/clock.js';
+import { isPlainObject, NotJson, stringify } from '../runtime/json.js';
 import { debug } from '../runtime/log.js';
 import { abortable, withController } from '../runtime/signals.js';
 import { timings } from '../runtime/timings.js';
-import { VERSION } from '../version.js';
 import { ClusterClock } from './cluster-clock.js';
 import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';

@@ -3,7 +3,7 @@
 import http from 'node:http';
 import https from 'node:https';
 import type { Duplex } from 'node:stream';
-import type { Proxy } from '../proxy.js';
+import type { Proxy } from '../../config/forward-proxy.js';
 
 export interface TunnelOptions extends https.RequestOptions {
   /** Called if the request needs a new connection. The request owns the attempt, so that it can abort it. */

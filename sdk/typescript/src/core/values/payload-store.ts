@@ -7,8 +7,8 @@
 import { createHash, randomUUID } from 'node:crypto';
 import { mkdir, readFile, rename, rm, writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
-import type { PayloadStore } from '../config.js';
-import { ConfigError, NotFoundError, UnavailableError, ValidationError } from '../errors.js';
+import type { PayloadStore } from '../../config/config.js';
+import { ConfigError, NotFoundError, UnavailableError, ValidationError } from '../../errors.js';
 import { outsideCalls } from '../runtime/call-state.js';
 import { now, startTimer } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';

@@ -8,9 +8,9 @@
  * the store too, and all other small messages are sent as they are.
  */
 
-import type { TemporalValue } from '../arguments.js';
-import { ConfigError, ResultTooLargeError } from '../errors.js';
-import { isPlainObject, NotJson, parse, stringify } from '../json.js';
+import type { TemporalValue } from '../../config/arguments.js';
+import { ConfigError, ResultTooLargeError } from '../../errors.js';
+import { isPlainObject, NotJson, parse, stringify } from '../runtime/json.js';
 import { describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import {

@@ -1,13 +1,13 @@
 /** Waits for a state change with long polls. An outage does not end the wait, because the work continues elsewhere. */
 
-import { isOutage, isTransient } from '../codes.js';
+import { isOutage, isTransient } from '../../codes.js';
+import { type Abortable, checkMs, checkOptions } from '../../config/arguments.js';
 import { clamp, now, sleep, uniform } from '../runtime/clock.js';
 import { backoff, retry } from '../runtime/retry.js';
 import { timings } from '../runtime/timings.js';
 import type { Space } from '../session/space.js';
 import type { SendOptions } from '../transport/transport.js';
-import { duringAttempt } from './job-context.js';
-import { type Abortable, checkMs, checkOptions } from '../arguments.js';
+import { duringAttempt } from '../work/job-context.js';
 
 export const HOLD_MS_MAX = 30_000; // the server's limit on a long poll
 export const HOLD_MS = 25_000;

@@ -1,6 +1,6 @@
 /** How a retry reaches the jobs that its handler waits for. They inherit its time, so it reaches any depth. */
 
-import { ConflictError, NotFoundError } from '../errors.js';
+import { ConflictError, NotFoundError } from '../../errors.js';
 import { now, sleep } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { BodyOf } from '../transport/routes.js';

@@ -5,10 +5,10 @@
  * and `budget` knows what the function returned even if an inner wrapper then throws.
  */
 
-import { ConfigError, LeaseLostError, StoppedError } from '../errors.js';
+import { ConfigError, LeaseLostError, StoppedError } from '../../errors.js';
 import { isError } from '../runtime/log.js';
-import type { Refusals } from './billing/refusals.js';
-import { Interrupted, untilInterrupted } from './durable/state/regions.js';
+import type { Refusals } from './refusals.js';
+import { Interrupted, untilInterrupted } from './regions.js';
 
 // eslint-disable-next-line @typescript-eslint/no-explicit-any -- the only type that every function is assignable to
 export type AnyFunction = (this: any, ...args: any[]) => unknown;

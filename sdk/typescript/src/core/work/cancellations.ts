@@ -6,13 +6,13 @@
  */
 
 import { LeaseLostError, UnavailableError } from '../../errors.js';
-import { now, sleep, uniform } from '../../runtime/clock.js';
-import { attach, detach } from '../../runtime/detached.js';
-import { debug } from '../../runtime/log.js';
-import { timings } from '../../runtime/timings.js';
-import type { Connection } from '../../session/session.js';
-import type { Space } from '../../session/space.js';
-import { inSpace, operation, type Wire } from '../../transport/routes.js';
+import { now, sleep, uniform } from '../runtime/clock.js';
+import { attach, detach } from '../runtime/detached.js';
+import { debug } from '../runtime/log.js';
+import { timings } from '../runtime/timings.js';
+import type { Connection } from '../session/session.js';
+import type { Space } from '../session/space.js';
+import { inSpace, operation, type Wire } from '../transport/routes.js';
 import type { LeasedMessage } from './deliveries.js';
 
 const IDS_MAX = 1000; // the server's limit for each list in a request

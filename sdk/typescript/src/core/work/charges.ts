@@ -1,15 +1,15 @@
 /** Decides what a call is charged, for every way in which it can end. ops/docs/reference/budgets.md has the table. */
 
-import { checkCount, checkOptions } from '../../arguments.js';
+import { checkCount, checkOptions } from '../../config/arguments.js';
 import { ConfigError } from '../../errors.js';
-import { type Amount, parseAmount } from '../../money.js';
-import { callStorage } from '../../runtime/call-state.js';
-import { isChecking } from '../../runtime/checking.js';
-import { describeError } from '../../runtime/log.js';
-import type { Space } from '../../session/space.js';
-import { type CallTracker, abortsWork } from '../call-tracking.js';
-import { ALONE, type Ending, type SendEnd } from '../endings.js';
-import { currentJob, type JobContext } from '../job-context.js';
+import { callStorage } from '../runtime/call-state.js';
+import { isChecking } from '../runtime/checking.js';
+import { describeError } from '../runtime/log.js';
+import { type Amount, parseAmount } from '../runtime/money.js';
+import type { Space } from '../session/space.js';
+import { type CallTracker, abortsWork } from './call-tracking.js';
+import { ALONE, type Ending, type SendEnd } from './endings.js';
+import { currentJob, type JobContext } from './job-context.js';
 
 export type Cost = (result: never) => Amount | PromiseLike<Amount>;
 

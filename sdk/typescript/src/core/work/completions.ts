@@ -6,13 +6,13 @@
  */
 
 import { UnavailableError } from '../../errors.js';
-import { isDetached } from '../../runtime/detached.js';
-import { debug } from '../../runtime/log.js';
-import { nextTurn } from '../../runtime/turns.js';
-import { sendInBulk } from '../../session/batch.js';
-import type { Connection } from '../../session/session.js';
-import type { Space } from '../../session/space.js';
-import type { BodyOf } from '../../transport/routes.js';
+import { isDetached } from '../runtime/detached.js';
+import { debug } from '../runtime/log.js';
+import { nextTurn } from '../runtime/turns.js';
+import { sendInBulk } from '../session/batch.js';
+import type { Connection } from '../session/session.js';
+import type { Space } from '../session/space.js';
+import type { BodyOf } from '../transport/routes.js';
 
 const REQUEST_BYTES = 128_000; // a node that is short of memory may reject a larger request
 

@@ -1,9 +1,9 @@
 /** Wrapped functions and queue handlers call `context()` to get their run, attempt, key and abort signal. */
 
-import type { BudgetExceededError } from '../errors.js';
-import { Refusals, routineRefusals } from '../operations/billing/refusals.js';
-import type { CallTracker } from '../operations/call-tracking.js';
+import type { BudgetExceededError } from '../../errors.js';
 import { callStorage } from '../runtime/call-state.js';
+import type { CallTracker } from './call-tracking.js';
+import { Refusals, routineRefusals } from './refusals.js';
 
 /** The identity of a run. For a child run, `name` is only a label. */
 export interface RunInfo {

@@ -1,6 +1,6 @@
 /** The error with which a handler pauses its job. */
 
-import { delayMs, type Duration } from '../../durations.js';
+import { delayMs, type Duration } from '../../config/durations.js';
 
 /**
  * Throw this in a handler to pause its job for a while, without using an attempt.

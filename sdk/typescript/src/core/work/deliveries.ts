@@ -2,12 +2,12 @@
 
 import { isUnserved } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
-import type { Lease } from '../../leases/lease.js';
-import { describeError, stackTrace } from '../../runtime/log.js';
-import type { TimeSlice } from '../../runtime/turns.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import { ignoreLoss, sendWithRetries } from '../background-retry.js';
+import type { Lease } from '../leases/lease.js';
+import { describeError, stackTrace } from '../runtime/log.js';
+import type { TimeSlice } from '../runtime/turns.js';
+import { ignoreLoss, sendWithRetries } from '../session/background-retry.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
 import { complete, type Completed } from './completions.js';
 import { RetryLater } from './delays.js';
 import { classify } from './verdicts.js';

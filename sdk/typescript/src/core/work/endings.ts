@@ -6,7 +6,7 @@
  * wrappers inside it have finished, so its error is handled as in an unmerged call. All these requests are idempotent.
  */
 
-import { UnavailableError } from '../errors.js';
+import { UnavailableError } from '../../errors.js';
 import { isDetached } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { drained } from '../runtime/turns.js';

@@ -4,9 +4,9 @@
  * A step cannot always be aborted. If its effect came after the hook had cleaned up, nothing would undo it.
  */
 
-import { now, sleep } from '../../runtime/clock.js';
-import { debug } from '../../runtime/log.js';
-import { onAbort } from '../../runtime/signals.js';
+import { now, sleep } from '../runtime/clock.js';
+import { debug } from '../runtime/log.js';
+import { onAbort } from '../runtime/signals.js';
 import type { LeasedMessage } from './deliveries.js';
 
 const HOLD_MS = 30_000;

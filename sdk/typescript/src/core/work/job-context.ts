@@ -5,13 +5,13 @@
  * If it is aborted, JavaScript cannot stop the handler, so the SDK refuses it everything that spends or waits.
  */
 
-import { LeaseLostError, NonRetryableError, type RunstateError, StoppedError } from '../errors.js';
+import { LeaseLostError, NonRetryableError, type RunstateError, StoppedError } from '../../errors.js';
 import { callStorage } from '../runtime/call-state.js';
 import { abortable, LinkedController, onAbort, withController } from '../runtime/signals.js';
+import { ignoreLoss, sendWithRetries } from '../session/background-retry.js';
 import { isSameSpace, type Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { ignoreLoss, sendWithRetries } from './background-retry.js';
-import type { LeasedMessage, Nack } from './consuming/deliveries.js';
+import type { LeasedMessage, Nack } from './deliveries.js';
 
 /** Why an attempt was aborted. `REPLACED` is a lost lease, and `BY_WORKER` a timeout or an interrupt. */
 type EndReason = 'CANCELLED' | 'NOT_NEEDED' | 'RUN_ENDED' | 'DEADLINE_PASSED' | 'REPLACED' | 'BY_WORKER';

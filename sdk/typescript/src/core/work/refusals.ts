@@ -1,8 +1,8 @@
 /** Remembers the refusals of budgets during a job or a `once` call, whose agent may catch them and return a result. */
 
 import type { BudgetExceededError } from '../../errors.js';
-import { callStorage } from '../../runtime/call-state.js';
-import { tryJson } from '../../json.js';
+import { callStorage } from '../runtime/call-state.js';
+import { tryJson } from '../runtime/json.js';
 
 const OF_A_KEY = /budget [\\'"].{1,600}?\][\\'"]+ has [\d.]+ of /; // the cluster's message, maybe escaped
 const QUOTED_LETTERS = 4; // of a message after the budget's name: "has" and a digit, or the start of a key

@@ -5,9 +5,9 @@
  */
 
 import type * as OpenTelemetry from '@opentelemetry/api';
-import { debug, describeError, isError, stackTrace } from '../../runtime/log.js';
-import { currentJob } from '../job-context.js';
+import { debug, describeError, isError, stackTrace } from '../runtime/log.js';
 import type { Message } from './deliveries.js';
+import { currentJob } from './job-context.js';
 
 type Api = typeof OpenTelemetry;
 

@@ -6,7 +6,7 @@
 
 import { causeChain, isTransient, refusalOf } from '../../codes.js';
 import * as errors from '../../errors.js';
-import type { Wire } from '../../transport/routes.js';
+import type { Wire } from '../transport/routes.js';
 import { RetryLater } from './delays.js';
 
 /** How providers say that a request exceeds the context window, the size of a body, or a whole limit on tokens. */

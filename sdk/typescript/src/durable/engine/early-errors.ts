@@ -5,16 +5,16 @@
  * became a step's outcome at once, a framework could catch it, and the job would succeed with its approval unread.
  */
 
-import { DivergedError } from '../../../errors.js';
-import { describeError, redact } from '../../../runtime/log.js';
+import { describeError, redact } from '../../core/runtime/log.js';
+import { DivergedError } from '../../errors.js';
 import { shorten } from '../history/content.js';
+import type { HistoryRecord } from '../history/rules.js';
+import { LOGGED_CHARACTERS } from '../history/store.js';
 import { declineFields } from '../state/builds.js';
-import { describe } from '../warnings/divergence.js';
 import { nextTry, reportTry } from '../state/identity.js';
 import { Restart } from '../state/restarts.js';
 import type { Routine } from '../state/routines.js';
-import type { HistoryRecord } from '../history/rules.js';
-import { LOGGED_CHARACTERS } from '../history/store.js';
+import { describe } from '../warnings/divergence.js';
 
 /** Returns the first step or wait of an earlier attempt that a routine would leave behind if it failed now. */
 export function findUnread({ execution: { store }, number, replay }: Routine): HistoryRecord | undefined {

@@ -6,18 +6,18 @@
  */
 
 import { setImmediate } from 'node:timers/promises';
-import { now, sleep } from '../../../runtime/clock.js';
-import { whenAborted } from '../../../runtime/signals.js';
-import { timings } from '../../../runtime/timings.js';
-import { RetryLater } from '../../consuming/delays.js';
-import { openStart } from './overtaking.js';
-import { discardDoubted } from './passing-errors.js';
-import { regions } from '../state/regions.js';
+import { now, sleep } from '../../core/runtime/clock.js';
+import { whenAborted } from '../../core/runtime/signals.js';
+import { timings } from '../../core/runtime/timings.js';
+import { RetryLater } from '../../core/work/delays.js';
+import { regions } from '../../core/work/regions.js';
+import { HANDLER, type HistoryRecord } from '../history/rules.js';
 import { LEFT_BEHIND, Restart } from '../state/restarts.js';
 import { deferredSlots, type NotedCall, OTHER_JOBS, type Routine } from '../state/routines.js';
-import { HANDLER, type HistoryRecord } from '../history/rules.js';
-import { stopChecking, waitForTurn } from './turns.js';
 import { describe } from '../warnings/divergence.js';
+import { openStart } from './overtaking.js';
+import { discardDoubted } from './passing-errors.js';
+import { stopChecking, waitForTurn } from './turns.js';
 
 const SPREAD_MS = 100; // that an error may take to end its routine
 

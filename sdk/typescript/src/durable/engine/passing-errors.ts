@@ -5,9 +5,9 @@
  * it withholds the error. If it repeats all other records, none has needed it. If it is stuck, stuck.ts keeps the error.
  */
 
-import { causesOf, followsFailedJob } from '../../consuming/verdicts.js';
-import type { Routine } from '../state/routines.js';
+import { causesOf, followsFailedJob } from '../../core/work/verdicts.js';
 import { HANDLER, type HistoryRecord } from '../history/rules.js';
+import type { Routine } from '../state/routines.js';
 import { ONE_PERMIT, repairAdvice } from '../warnings/divergence.js';
 
 /** Returns the failed steps and model calls that may be the cause of an error. Without branches, only final ones. */

@@ -5,14 +5,21 @@
  * one would look like a divergence. Every use of the store waits through an outage, and no error reaches the handler.
  */
 
-import { withController } from '../../../runtime/signals.js';
-import type { Space } from '../../../session/space.js';
-import { hasStore, readObject, writeObject } from '../../payload-store.js';
-import { MARKER, needsUpload, PAYLOAD_BYTES, type Reference, referenceInMessage, upload } from '../../payloads.js';
-import type { Task } from '../../tasks.js';
+import { withController } from '../../core/runtime/signals.js';
+import type { Space } from '../../core/session/space.js';
+import { hasStore, readObject, writeObject } from '../../core/values/payload-store.js';
+import {
+  MARKER,
+  needsUpload,
+  PAYLOAD_BYTES,
+  type Reference,
+  referenceInMessage,
+  upload,
+} from '../../core/values/payloads.js';
+import type { Task } from '../../core/waits/tasks.js';
+import type { Body, HistoryRecord } from '../history/rules.js';
 import { LEFT_BEHIND, Restart } from '../state/restarts.js';
 import { type Execution, type Routine, routines } from '../state/routines.js';
-import type { Body, HistoryRecord } from '../history/rules.js';
 
 /** Reads the values that a replay can reach. Throws the errors of `readObject`. */
 export async function loadRecorded(execution: Execution): Promise<void> {

@@ -1,6 +1,6 @@
 /** Decides what follows a stuck replay: a restart that can get further, or an error that says why none can. */
 
-import { DivergedError } from '../../../errors.js';
+import { DivergedError } from '../../errors.js';
 import type { HistoryRecord } from '../history/rules.js';
 import { otherBuilds } from '../state/builds.js';
 import { undoPolls } from '../state/polls.js';

@@ -1,16 +1,16 @@
 /** Returns a routine's records in their first order, and ends an attempt whose replay is stuck. */
 
 import { setImmediate } from 'node:timers/promises';
-import { DELAY_MS_MAX } from '../../../durations.js';
-import { DivergedError } from '../../../errors.js';
-import { now, sleep } from '../../../runtime/clock.js';
-import { abortable } from '../../../runtime/signals.js';
-import type { Interrupted } from '../state/regions.js';
-import { type Execution, type NotedCall, type Routine, TICK_MS } from '../state/routines.js';
+import { DELAY_MS_MAX } from '../../config/durations.js';
+import { now, sleep } from '../../core/runtime/clock.js';
+import { abortable } from '../../core/runtime/signals.js';
+import type { Interrupted } from '../../core/work/regions.js';
+import { DivergedError } from '../../errors.js';
 import { type HistoryRecord, isStart } from '../history/rules.js';
+import { type Execution, type NotedCall, type Routine, TICK_MS } from '../state/routines.js';
+import { describe } from '../warnings/divergence.js';
 import { BRIEF_MS, mayRunAhead, overtake, patienceMs } from './overtaking.js';
 import { endStuckReplay } from './stuck.js';
-import { describe } from '../warnings/divergence.js';
 
 /** By which a caller's timeout may fire later than it did the first time. */
 export const TIMEOUT_MARGIN_MS = 1000;

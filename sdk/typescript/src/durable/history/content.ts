@@ -5,10 +5,10 @@
  */
 
 import { inflateSync } from 'node:zlib';
-import { UnavailableError } from '../../../errors.js';
-import { parse } from '../../../json.js';
-import type { Wire } from '../../../transport/routes.js';
-import { isReference, MARKER, type Reference, referenceInMessage } from '../../payloads.js';
+import { parse } from '../../core/runtime/json.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { isReference, MARKER, type Reference, referenceInMessage } from '../../core/values/payloads.js';
+import { UnavailableError } from '../../errors.js';
 import type { Description } from './exceptions.js';
 import type { Body } from './rules.js';
 

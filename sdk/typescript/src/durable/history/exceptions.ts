@@ -4,9 +4,9 @@
  * A job can move between the SDKs, so this also reads the errors that the Python SDK has recorded.
  */
 
-import * as errors from '../../../errors.js';
-import { parse, toJson, tryJson } from '../../../json.js';
-import { describeError, isError, redact } from '../../../runtime/log.js';
+import { parse, toJson, tryJson } from '../../core/runtime/json.js';
+import { describeError, isError, redact } from '../../core/runtime/log.js';
+import * as errors from '../../errors.js';
 
 const DEPTH_MAX = 4;
 const STACK_CHARACTERS = 4000;

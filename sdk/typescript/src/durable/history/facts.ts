@@ -5,8 +5,8 @@
  * clock, block in the loop over a model's stream, and make the responses before them final.
  */
 
-import { parse, toJson } from '../../../json.js';
-import { hashArguments } from '../../../keys.js';
+import { hashArguments } from '../../core/identity/keys.js';
+import { parse, toJson } from '../../core/runtime/json.js';
 import { Homes } from './homes.js';
 import { HANDLER } from './rules.js';
 import type { Store } from './store.js';

@@ -6,9 +6,9 @@
  * A routine is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
  */
 
-import { isTransient } from '../../../codes.js';
-import { TimeoutError } from '../../../errors.js';
-import type { Reference } from '../../payloads.js';
+import { isTransient } from '../../codes.js';
+import type { Reference } from '../../core/values/payloads.js';
+import { TimeoutError } from '../../errors.js';
 import { type Description, rebuild } from './exceptions.js';
 import { Guesses, promoteClosest, type Traits } from './ties.js';
 import type { Types } from './values.js';

@@ -8,7 +8,7 @@
  * This module does no I/O. sdk/fixtures/upcast.json specifies it for both SDKs.
  */
 
-import type { Task } from '../../tasks.js';
+import type { Task } from '../../core/waits/tasks.js';
 import { type Body, FORMAT, History, type HistoryRecord, isStart, placeOf, type Replay, timeoutsOf } from './rules.js';
 
 const NEVER = 1_000_000; // exceeds the number of any record

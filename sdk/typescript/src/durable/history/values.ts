@@ -5,8 +5,8 @@
  * before its members.
  */
 
-import { isPlainObject, stringify, WIRE } from '../../../json.js';
-import { isError } from '../../../runtime/log.js';
+import { isPlainObject, stringify, WIRE } from '../../core/runtime/json.js';
+import { isError } from '../../core/runtime/log.js';
 import { describe, type Description, rebuild } from './exceptions.js';
 
 /** The name of a type, or the earlier position of the same object. */

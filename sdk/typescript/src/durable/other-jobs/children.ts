@@ -1,14 +1,14 @@
 /** A job that a routine waits for, and the form in which a history keeps its ending. */
 
-import { NonRetryableError, NotFoundError } from '../../../errors.js';
-import type { Space } from '../../../session/space.js';
-import type { Task } from '../../tasks.js';
-import { regions } from '../state/regions.js';
-import type { JobWait, Routine } from '../state/routines.js';
+import { toJson } from '../../core/runtime/json.js';
+import type { Space } from '../../core/session/space.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { regions } from '../../core/work/regions.js';
+import { NonRetryableError, NotFoundError } from '../../errors.js';
+import { load } from '../engine/stored-values.js';
 import type { Body, HistoryRecord } from '../history/rules.js';
 import type { Store } from '../history/store.js';
-import { load } from '../engine/stored-values.js';
-import { toJson } from '../../../json.js';
+import type { JobWait, Routine } from '../state/routines.js';
 
 const SMALL_RESULT_CHARACTERS = 1000; // which a half-full history still keeps by value
 const OF_REFERENCE = ['id', 'state'];

@@ -1,14 +1,14 @@
 /** The life cycle of a wait for other jobs: its deadline, its long polls, and what it leaves for a postponement. */
 
-import { now } from '../../../runtime/clock.js';
-import { LinkedController } from '../../../runtime/signals.js';
-import type { Space } from '../../../session/space.js';
-import { callingJob } from '../../job-context.js';
-import type { Task } from '../../tasks.js';
-import { type Target, TARGETS_MAX } from '../state/attempt-end.js';
-import { regions } from '../state/regions.js';
-import type { Execution, JobWait, Routine } from '../state/routines.js';
+import { now } from '../../core/runtime/clock.js';
+import { LinkedController } from '../../core/runtime/signals.js';
+import type { Space } from '../../core/session/space.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { callingJob } from '../../core/work/job-context.js';
+import { regions } from '../../core/work/regions.js';
 import { HANDLER } from '../history/rules.js';
+import { type Target, TARGETS_MAX } from '../state/attempt-end.js';
+import type { Execution, JobWait, Routine } from '../state/routines.js';
 
 interface WaitOptions {
   space: Space;

@@ -1,7 +1,7 @@
 /** Reports a caller's own timer around a wait for other jobs, which cannot wake a job that has paused. */
 
-import { onAbort } from '../../../runtime/signals.js';
-import type { Session } from '../../../session/session.js';
+import { onAbort } from '../../core/runtime/signals.js';
+import type { Session } from '../../core/session/session.js';
 import { routines } from '../state/routines.js';
 
 const watched = new WeakSet<AbortSignal>(); // a signal that all jobs share must not collect a listener for each pause

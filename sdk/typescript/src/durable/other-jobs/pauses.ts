@@ -4,12 +4,12 @@
  * One object decides for the whole attempt, or the loser of a race could interrupt the steps of the winner.
  */
 
-import { now, sleep, startTimer } from '../../../runtime/clock.js';
-import { detach } from '../../../runtime/detached.js';
-import { debug } from '../../../runtime/log.js';
-import { timings } from '../../../runtime/timings.js';
+import { now, sleep, startTimer } from '../../core/runtime/clock.js';
+import { detach } from '../../core/runtime/detached.js';
+import { debug } from '../../core/runtime/log.js';
+import { timings } from '../../core/runtime/timings.js';
+import type { Region } from '../../core/work/regions.js';
 import { Phase, TARGETS_MAX } from '../state/attempt-end.js';
-import type { Region } from '../state/regions.js';
 import { Restart } from '../state/restarts.js';
 import { type JobWait, OTHER_JOBS, type Routine } from '../state/routines.js';
 

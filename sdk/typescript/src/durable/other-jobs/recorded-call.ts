@@ -1,21 +1,21 @@
 /** One call of `Job.result` in a durable job. It returns in the turn of its record, or else after the replay. */
 
 import { setImmediate } from 'node:timers/promises';
-import { isRunstateError, LeaseLostError, NotFoundError, type RunstateError } from '../../../errors.js';
-import { now, sleep } from '../../../runtime/clock.js';
-import { LinkedController, whenAborted, withController } from '../../../runtime/signals.js';
-import { classify } from '../../consuming/verdicts.js';
-import { isUnfinished, type Task } from '../../tasks.js';
-import { describe, type Description, rebuild } from '../history/exceptions.js';
+import { now, sleep } from '../../core/runtime/clock.js';
+import { LinkedController, whenAborted, withController } from '../../core/runtime/signals.js';
+import { isUnfinished, type Task } from '../../core/waits/tasks.js';
+import { regions } from '../../core/work/regions.js';
+import { classify } from '../../core/work/verdicts.js';
+import { isRunstateError, LeaseLostError, NotFoundError, type RunstateError } from '../../errors.js';
 import { refuseIfEnded } from '../engine/gate.js';
 import { discardDoubted } from '../engine/passing-errors.js';
+import { stopAtLastResult, stopChecking, takeTurn, TIMEOUT_MARGIN_MS, waitForTurn } from '../engine/turns.js';
+import { describe, type Description, rebuild } from '../history/exceptions.js';
+import { type HistoryRecord, timeoutsOf } from '../history/rules.js';
 import type { Contender, Rank } from '../state/gaps.js';
 import { isPolled } from '../state/polls.js';
 import { hasSucceeded, missesOf, type RecordedResults } from '../state/recorded-results.js';
-import { regions } from '../state/regions.js';
 import type { NotedCall, Routine } from '../state/routines.js';
-import { type HistoryRecord, timeoutsOf } from '../history/rules.js';
-import { stopAtLastResult, stopChecking, takeTurn, TIMEOUT_MARGIN_MS, waitForTurn } from '../engine/turns.js';
 import { checkAccess, type Child, endingFields, loadResult, taskOf } from './children.js';
 import { block, isLate, withJobWait } from './job-waits.js';
 

@@ -4,13 +4,13 @@
  * This module does no I/O and reads no clock. sdk/fixtures/attempt-ends.json specifies it for both SDKs.
  */
 
-import { DELAY_MS_MAX } from '../../../durations.js';
-import { clamp } from '../../../runtime/clock.js';
-import { LinkedController } from '../../../runtime/signals.js';
-import type { Wire } from '../../../transport/routes.js';
-import { RetryLater } from '../../consuming/delays.js';
-import { LEFT_BEHIND, Restart } from './restarts.js';
+import { DELAY_MS_MAX } from '../../config/durations.js';
+import { clamp } from '../../core/runtime/clock.js';
+import { LinkedController } from '../../core/runtime/signals.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { RetryLater } from '../../core/work/delays.js';
 import type { HistoryRecord } from '../history/rules.js';
+import { LEFT_BEHIND, Restart } from './restarts.js';
 
 /** The cluster's limit for one postponement. */
 export const TARGETS_MAX = 256;

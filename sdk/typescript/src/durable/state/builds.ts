@@ -1,8 +1,8 @@
 /** Leaves a job that this build cannot replay to the other builds, instead of failing it. */
 
-import { DivergedError } from '../../../errors.js';
-import type { Wire } from '../../../transport/routes.js';
-import type { Verdict } from '../../consuming/verdicts.js';
+import type { Wire } from '../../core/transport/routes.js';
+import type { Verdict } from '../../core/work/verdicts.js';
+import { DivergedError } from '../../errors.js';
 import { HANDLER, type History } from '../history/rules.js';
 import type { Execution } from './routines.js';
 

@@ -6,9 +6,9 @@
  */
 
 import { types } from 'node:util';
-import { NonRetryableError } from '../../../errors.js';
-import { isPlainObject, parse, tryJson } from '../../../json.js';
-import { isError } from '../../../runtime/log.js';
+import { isPlainObject, parse, tryJson } from '../../core/runtime/json.js';
+import { isError } from '../../core/runtime/log.js';
+import { NonRetryableError } from '../../errors.js';
 import type { Body } from '../history/rules.js';
 import { type RecordedValue, recordValue, restoreValue } from '../history/values.js';
 

@@ -1,6 +1,6 @@
 /** Shows which steps have failed an attempt, although their errors are discarded so that they run again. */
 
-import { causesOf } from '../../consuming/verdicts.js';
+import { causesOf } from '../../core/work/verdicts.js';
 import { type History, type HistoryRecord, isStart } from '../history/rules.js';
 import type { Routine } from './routines.js';
 

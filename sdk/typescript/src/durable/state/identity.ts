@@ -1,13 +1,13 @@
 /** Finds the version and the ID under which a job began. Its calls may depend on both, so each record repeats them. */
 
-import { NotFoundError } from '../../../errors.js';
-import { RetryLater } from '../../consuming/delays.js';
-import type { JobContext } from '../../job-context.js';
-import type { Task } from '../../tasks.js';
-import { takeRestartCount } from './restarts.js';
-import type { Execution } from './routines.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { RetryLater } from '../../core/work/delays.js';
+import type { JobContext } from '../../core/work/job-context.js';
+import { NotFoundError } from '../../errors.js';
 import type { Body } from '../history/rules.js';
 import type { Store } from '../history/store.js';
+import { takeRestartCount } from './restarts.js';
+import type { Execution } from './routines.js';
 import { attachStream, resumeStream } from './streaming.js';
 
 const LATER_VERSION_SECONDS = 5; // for which a worker first postpones a job that it cannot run

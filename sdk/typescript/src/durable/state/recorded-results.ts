@@ -5,9 +5,9 @@
  * that its caller has aborted.
  */
 
-import { RetryLater } from '../../consuming/delays.js';
-import { failedJobIds } from '../../consuming/verdicts.js';
-import type { Task } from '../../tasks.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { RetryLater } from '../../core/work/delays.js';
+import { failedJobIds } from '../../core/work/verdicts.js';
 import type { Description } from '../history/exceptions.js';
 import { type Body, type HistoryRecord, placeOf, type Replay, takesTurn, timeoutsOf } from '../history/rules.js';
 import type { Store } from '../history/store.js';

@@ -1,7 +1,7 @@
 /** Refuses a call that no further attempt could make. */
 
-import { ConfigError, NonRetryableError } from '../../../errors.js';
-import { markFinal } from '../../consuming/verdicts.js';
+import { markFinal } from '../../core/work/verdicts.js';
+import { ConfigError, NonRetryableError } from '../../errors.js';
 import { routines } from './routines.js';
 
 /**

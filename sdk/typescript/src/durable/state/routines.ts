@@ -1,25 +1,25 @@
 /** The state of one attempt at a durable job, and of its running routines. */
 
+import { callStorage } from '../../core/runtime/call-state.js';
+import { now, sleep, startTimer, waitAtMost } from '../../core/runtime/clock.js';
+import { detach } from '../../core/runtime/detached.js';
+import { abortable, LinkedController, onAbort, withController } from '../../core/runtime/signals.js';
+import type { JobContext } from '../../core/work/job-context.js';
+import { Refusals } from '../../core/work/refusals.js';
+import { type Interrupted, type Region, regions } from '../../core/work/regions.js';
+import { isRunstateError, NonRetryableError } from '../../errors.js';
 import type { Choice } from '../../streams/choices.js';
-import { isRunstateError, NonRetryableError } from '../../../errors.js';
-import { callStorage } from '../../../runtime/call-state.js';
-import { now, sleep, startTimer, waitAtMost } from '../../../runtime/clock.js';
-import { detach } from '../../../runtime/detached.js';
-import { abortable, LinkedController, onAbort, withController } from '../../../runtime/signals.js';
-import { Refusals } from '../../billing/refusals.js';
-import type { JobContext } from '../../job-context.js';
-import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
-import type { Restored } from './changed-arguments.js';
-import { DateWatch } from '../warnings/dates.js';
-import { digest, type Made, type Unmatched } from '../warnings/divergence.js';
 import { Embeddings } from '../history/embeddings.js';
 import { Facts } from '../history/facts.js';
-import { RecordedResults } from './recorded-results.js';
-import { type Interrupted, type Region, regions } from './regions.js';
-import { Restart } from './restarts.js';
 import { type Body, HANDLER, type HistoryRecord, Replay } from '../history/rules.js';
 import type { Companion, Fields, Store } from '../history/store.js';
+import { DateWatch } from '../warnings/dates.js';
+import { digest, type Made, type Unmatched } from '../warnings/divergence.js';
 import { explainTools, ToolWatch } from '../warnings/tools.js';
+import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
+import type { Restored } from './changed-arguments.js';
+import { RecordedResults } from './recorded-results.js';
+import { Restart } from './restarts.js';
 
 /** The shortest wait for a time of `Execution.now`, which may stand still. */
 export const TICK_MS = 50;

@@ -1,8 +1,8 @@
 /** Derives the idempotency key of a step from its start. A started step must keep its key, or it could pay twice. */
 
-import { hashArguments } from '../../../keys.js';
-import type { Routine } from './routines.js';
+import { hashArguments } from '../../core/identity/keys.js';
 import type { Body, HistoryRecord } from '../history/rules.js';
+import type { Routine } from './routines.js';
 
 const PREFIX_CHARACTERS = 22; // which leaves seven digits for the number
 

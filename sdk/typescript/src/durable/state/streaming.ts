@@ -1,11 +1,11 @@
 /** Opens the stream of a durable job, takes over what earlier attempts have left in it, and adds the job's result. */
 
-import type { Wire } from '../../../transport/routes.js';
+import type { Wire } from '../../core/transport/routes.js';
 import type { Choice } from '../../streams/choices.js';
 import { hashText, JobStream } from '../../streams/job-streams.js';
 import { Outbox } from '../../streams/outbox.js';
-import type { Execution } from './routines.js';
 import { HANDLER } from '../history/rules.js';
+import type { Execution } from './routines.js';
 
 /** Call this before the history's first write, because one without a stream marks the stream as incomplete. */
 export function attachStream({ job, store }: Execution, choice: Choice): void {

@@ -5,8 +5,8 @@
  * it stays quiet if any such source has that date, in any spelling.
  */
 
+import { tryJson } from '../../core/runtime/json.js';
 import type { Store } from '../history/store.js';
-import { tryJson } from '../../../json.js';
 
 const MONTHS = ['Jan', 'Feb', 'Mar', 'Apr', 'May', 'Jun', 'Jul', 'Aug', 'Sep', 'Oct', 'Nov', 'Dec'];
 const RESULT_FIELDS = ['value', 'error', 'summary', 'content', 'task']; // of the records' bodies

@@ -5,7 +5,7 @@
  * without storing a value. No match depends on these hashes.
  */
 
-import { hashArguments, WITH_TIMES } from '../../../keys.js';
+import { hashArguments, WITH_TIMES } from '../../core/identity/keys.js';
 import type { HistoryRecord } from '../history/rules.js';
 
 /** The part that is named only if no other has changed. */

@@ -4,12 +4,12 @@
  * The SDK cannot see such a limiter. It only sees that it has left a call unsettled, and that a later job stands still.
  */
 
-import { now } from '../../../runtime/clock.js';
-import { onAbort } from '../../../runtime/signals.js';
-import { timings } from '../../../runtime/timings.js';
-import { binders } from '../../bound-work.js';
-import type { Region } from '../state/regions.js';
+import { now } from '../../core/runtime/clock.js';
+import { onAbort } from '../../core/runtime/signals.js';
+import { timings } from '../../core/runtime/timings.js';
+import type { Region } from '../../core/work/regions.js';
 import type { Execution } from '../state/routines.js';
+import { binders } from '../through.js';
 
 let hasUnsettledCall = false;
 

@@ -1,11 +1,11 @@
 /** Parses the declaration of a budget, which `budget`, `setup` and meters share. */
 
-import { checkOptions } from '../arguments.js';
-import { ConfigError } from '../errors.js';
-import type { Amount } from '../money.js';
-import { BUDGET_OPTIONS, type BudgetDeclaration, budgetFields } from '../operations/billing/settings.js';
-import type { Space } from '../session/space.js';
-import type { BudgetFields } from '../operations/lookup.js';
+import { checkOptions } from '../../config/arguments.js';
+import type { BudgetFields } from '../../core/resources/lookup.js';
+import type { Amount } from '../../core/runtime/money.js';
+import type { Space } from '../../core/session/space.js';
+import { ConfigError } from '../../errors.js';
+import { BUDGET_OPTIONS, type BudgetDeclaration, budgetFields } from './settings.js';
 
 /** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
 export type OptionalBudget = { [K in keyof BudgetDeclaration]?: BudgetDeclaration[K] | undefined };

@@ -9,17 +9,17 @@
  */
 
 import { randomUUID } from 'node:crypto';
+import { type Budget, getByName, uncache } from '../../core/resources/lookup.js';
+import { elapsedSince, type Instant, instant } from '../../core/runtime/clock.js';
+import { debug } from '../../core/runtime/log.js';
+import { formatAmount, minorUnit } from '../../core/runtime/money.js';
+import { createOrUndo, sendCharge, sendWithRetries } from '../../core/session/background-retry.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import type { Account } from '../../core/work/charges.js';
+import { sendAlone, type SendEnd } from '../../core/work/endings.js';
+import { callingJob } from '../../core/work/job-context.js';
 import { ConflictError, NotFoundError } from '../../errors.js';
-import { formatAmount, minorUnit } from '../../money.js';
-import { elapsedSince, type Instant, instant } from '../../runtime/clock.js';
-import { debug } from '../../runtime/log.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import { createOrUndo, sendCharge, sendWithRetries } from '../background-retry.js';
-import { sendAlone, type SendEnd } from '../endings.js';
-import { callingJob } from '../job-context.js';
-import { type Budget, getByName, uncache } from '../lookup.js';
-import type { Account } from './charges.js';
 
 const SETTLE_MS = 3_600_000;
 const KEPT_MS = 86_400_000; // an expired reservation is kept for this long

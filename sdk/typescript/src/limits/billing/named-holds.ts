@@ -1,14 +1,14 @@
 /** Declares named resources and acquires them as one hold. */
 
-import { NotFoundError, ValidationError } from '../errors.js';
-import { formatAmount } from '../money.js';
-import { adopt, giveBack, overtime } from '../operations/acquire.js';
-import { acquireHold, type HoldRequest, holdResource, type Requirements, Hold } from '../operations/billing/holds.js';
-import { type Kind, type Named, uncache } from '../operations/lookup.js';
-import { clamp } from '../runtime/clock.js';
-import type { Space } from '../session/space.js';
-import type { CallHooks, Stage } from './calls/hooks.js';
-import { declare } from './declarations.js';
+import { declare } from '../../core/resources/declarations.js';
+import { type Kind, type Named, uncache } from '../../core/resources/lookup.js';
+import { clamp } from '../../core/runtime/clock.js';
+import { formatAmount } from '../../core/runtime/money.js';
+import type { Space } from '../../core/session/space.js';
+import { NotFoundError, ValidationError } from '../../errors.js';
+import { adopt, giveBack, overtime } from '../acquire.js';
+import type { CallHooks, Stage } from '../calls/hooks.js';
+import { acquireHold, type HoldRequest, holdResource, type Requirements, Hold } from './holds.js';
 
 export interface Needs {
   /** `units` is an estimate. The hold acquires at least one unit, and at most the quota's limit. */

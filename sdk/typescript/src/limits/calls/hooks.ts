@@ -1,14 +1,14 @@
 /** What a verb gives to `wrap`: a plan for each call, which acquires a hold. */
 
-import type { Lease } from '../../leases/lease.js';
-import type { Overtime } from '../../operations/acquire.js';
-import type { Bill } from '../../operations/billing/charges.js';
-import type { CallTracker } from '../../operations/call-tracking.js';
-import type { Ending } from '../../operations/endings.js';
-import type { Instant } from '../../runtime/clock.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import type { Run } from '../runs.js';
+import type { Lease } from '../../core/leases/lease.js';
+import type { Instant } from '../../core/runtime/clock.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import type { CallTracker } from '../../core/work/call-tracking.js';
+import type { Bill } from '../../core/work/charges.js';
+import type { Ending } from '../../core/work/endings.js';
+import type { Run } from '../../runs/run.js';
+import type { Overtime } from '../acquire.js';
 
 /** What a verb holds during one call. Exactly one of `end` and `fail` follows. */
 export interface CallHooks {

@@ -7,16 +7,16 @@
  */
 
 import { hasCode, mayHaveApplied } from '../../codes.js';
+import { now, startIoTimer } from '../../core/runtime/clock.js';
+import { debug } from '../../core/runtime/log.js';
+import { withController } from '../../core/runtime/signals.js';
+import { createOrUndo } from '../../core/session/background-retry.js';
+import type { Wire } from '../../core/transport/routes.js';
+import type { Reply } from '../../core/transport/transport.js';
+import type { CallTracker } from '../../core/work/call-tracking.js';
+import { MergedEnding, STAGES_MAX } from '../../core/work/endings.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../../errors.js';
-import { createOrUndo } from '../../operations/background-retry.js';
-import type { CallTracker } from '../../operations/call-tracking.js';
-import { MergedEnding, STAGES_MAX } from '../../operations/endings.js';
-import { now, startIoTimer } from '../../runtime/clock.js';
-import { debug } from '../../runtime/log.js';
-import { withController } from '../../runtime/signals.js';
-import type { Wire } from '../../transport/routes.js';
-import type { Reply } from '../../transport/transport.js';
-import type { Run } from '../runs.js';
+import type { Run } from '../../runs/run.js';
 import type { Begun, CallHooks, Plan, Site, Stage, Verb } from './hooks.js';
 
 const SKIPS_MAX = 32;

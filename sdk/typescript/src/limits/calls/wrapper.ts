@@ -1,24 +1,24 @@
 /** Runs a verb's hooks before and after each call of the user's function. */
 
 import { types } from 'node:util';
-import { checkWork, show } from '../arguments.js';
-import { ConfigError, StoppedError } from '../errors.js';
-import { isPlainObject } from '../json.js';
-import type { Lease } from '../leases/lease.js';
-import { type Bill, reportingTo } from '../operations/billing/charges.js';
-import { type AnyFunction, CallTracker, registerWrapper } from '../operations/call-tracking.js';
-import { holding } from '../operations/deadlocks/waits.js';
-import { interruptible, regions } from '../operations/durable/state/regions.js';
-import { keepingBusy, outsideHistory, routines } from '../operations/durable/state/routines.js';
-import { ALONE } from '../operations/endings.js';
-import { currentJob } from '../operations/job-context.js';
-import { isChecking } from '../runtime/checking.js';
-import { withController } from '../runtime/signals.js';
-import type { Begin, CallHooks, Verb } from './calls/hooks.js';
-import { Layer, Stack } from './calls/stacks.js';
-import { context, contexts, isOwnSignal, type RunContext } from './context.js';
-import { currentRun } from './current-run.js';
-import type { Run } from './runs.js';
+import { checkWork, show } from '../../config/arguments.js';
+import type { Lease } from '../../core/leases/lease.js';
+import { isChecking } from '../../core/runtime/checking.js';
+import { isPlainObject } from '../../core/runtime/json.js';
+import { withController } from '../../core/runtime/signals.js';
+import { holding } from '../../core/waits/deadlocks/waits.js';
+import { type AnyFunction, CallTracker, registerWrapper } from '../../core/work/call-tracking.js';
+import { type Bill, reportingTo } from '../../core/work/charges.js';
+import { context, contexts, isOwnSignal, type RunContext } from '../../core/work/context.js';
+import { ALONE } from '../../core/work/endings.js';
+import { currentJob } from '../../core/work/job-context.js';
+import { interruptible, regions } from '../../core/work/regions.js';
+import { keepingBusy, outsideHistory, routines } from '../../durable/state/routines.js';
+import { ConfigError, StoppedError } from '../../errors.js';
+import { currentRun } from '../../runs/current-run.js';
+import type { Run } from '../../runs/run.js';
+import type { Begin, CallHooks, Verb } from './hooks.js';
+import { Layer, Stack } from './stacks.js';
 
 /** A value, or a function that computes it from the arguments of a call. */
 export type PerCall<T, This, Args extends unknown[]> = T | ((this: This, ...args: Args) => T);

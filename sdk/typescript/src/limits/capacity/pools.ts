@@ -1,8 +1,8 @@
 /** Pool requests, shared by pool handles and `slots`. */
 
-import { operation, type Wire } from '../../transport/routes.js';
+import { withKey } from '../../core/resources/limit-keys.js';
+import { operation, type Wire } from '../../core/transport/routes.js';
 import type { Resource } from '../acquire.js';
-import { withKey } from '../limit-keys.js';
 import { isOverdue } from '../overdue-leases.js';
 
 /** Describes `units` slots of a pool for `acquire`. */

@@ -4,14 +4,14 @@
  * The client cancels a waiter when its caller stops waiting, even if the response that created it was lost.
  */
 
+import { withKey } from '../../core/resources/limit-keys.js';
+import { clamp, now } from '../../core/runtime/clock.js';
+import { createOrUndo, sendWithRetries } from '../../core/session/background-retry.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { type Poll, pollWhile } from '../../core/waits/long-poll.js';
+import { currentJob, waiterFields } from '../../core/work/job-context.js';
 import { TimeoutError } from '../../errors.js';
-import { clamp, now } from '../../runtime/clock.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import { createOrUndo, sendWithRetries } from '../background-retry.js';
-import { currentJob, waiterFields } from '../job-context.js';
-import { withKey } from '../limit-keys.js';
-import { type Poll, pollWhile } from '../long-poll.js';
 
 const TTL_SECONDS = { min: 5, max: 3600 };
 const TTL_MARGIN_SECONDS = 2; // the waiter outlives the caller's timeout, so that the client cancels it first

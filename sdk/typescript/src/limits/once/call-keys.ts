@@ -1,12 +1,12 @@
 /** What a `once` result can depend on besides its arguments: a tool's context, and the variables of a closure. */
 
 import { getCallSites } from 'node:util';
-import { isPlainObject, NotJson } from '../json.js';
-import { canonicalJson, hashArguments } from '../keys.js';
-import { type AnyFunction, unwrap } from '../operations/call-tracking.js';
-import { currentJob } from '../operations/job-context.js';
-import type { Session } from '../session/session.js';
-import { toolOptions } from './wrapper.js';
+import { canonicalJson, hashArguments } from '../../core/identity/keys.js';
+import { isPlainObject, NotJson } from '../../core/runtime/json.js';
+import type { Session } from '../../core/session/session.js';
+import { type AnyFunction, unwrap } from '../../core/work/call-tracking.js';
+import { currentJob } from '../../core/work/job-context.js';
+import { toolOptions } from '../calls/wrapper.js';
 
 const NAMES_MAX = 10_000; // that a client remembers, in all runs
 

@@ -5,42 +5,42 @@
  * result of any Python function that has the same name.
  */
 
-import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
-import { mayHaveApplied } from '../codes.js';
-import type { Duration } from '../durations.js';
-import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
-import { parse } from '../json.js';
-import { checkKey, hashArguments } from '../keys.js';
-import type { Lease } from '../leases/lease.js';
-import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
-import { quotesRefusedKey } from '../operations/billing/refusals.js';
-import { type AnyFunction, type CallTracker, unwrap } from '../operations/call-tracking.js';
-import { classify } from '../operations/consuming/verdicts.js';
-import { waiting } from '../operations/deadlocks/waits.js';
-import { failingJob } from '../operations/durable/state/refusing.js';
-import { routines } from '../operations/durable/state/routines.js';
-import { declareTool } from '../operations/durable/warnings/tools.js';
-import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
-import { callGraceMs, currentJob, onceOwner } from '../operations/job-context.js';
-import { type Poll, pollWhile } from '../operations/long-poll.js';
-import type { StoreWait } from '../operations/payload-store.js';
-import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../operations/payloads.js';
-import { isChecking, refuseInCheck } from '../runtime/checking.js';
-import type { Instant } from '../runtime/clock.js';
-import { describeError } from '../runtime/log.js';
-import { withController } from '../runtime/signals.js';
-import type { Space } from '../session/space.js';
-import { operation, type Wire } from '../transport/routes.js';
-import type { Begun, CallHooks, Stage } from './calls/hooks.js';
-import { isOwnSignal } from './context.js';
-import { currentRun, followsUse } from './current-run.js';
-import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
-import { currentFacts, unlessRecorded } from './implicit-steps.js';
-import { homeOf } from './placement.js';
-import { type ContextData, contextData, define, isSecondClosure } from './once-keys.js';
-import { checkOnce } from './owners.js';
-import { type Run, usedRun } from './runs.js';
-import { checkFunction, keyArguments, splitSignal, wrap } from './wrapper.js';
+import { mayHaveApplied } from '../../codes.js';
+import { type Abortable, checkCallback, checkName, checkOptions } from '../../config/arguments.js';
+import type { Duration } from '../../config/durations.js';
+import { checkKey, hashArguments } from '../../core/identity/keys.js';
+import type { Lease } from '../../core/leases/lease.js';
+import { checkAttempts, leaseSeconds, ttlMs } from '../../core/resources/declarations.js';
+import { isChecking, refuseInCheck } from '../../core/runtime/checking.js';
+import type { Instant } from '../../core/runtime/clock.js';
+import { parse } from '../../core/runtime/json.js';
+import { describeError } from '../../core/runtime/log.js';
+import { withController } from '../../core/runtime/signals.js';
+import { ignoreLoss, sendWithRetries } from '../../core/session/background-retry.js';
+import type { Space } from '../../core/session/space.js';
+import { operation, type Wire } from '../../core/transport/routes.js';
+import type { StoreWait } from '../../core/values/payload-store.js';
+import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../../core/values/payloads.js';
+import { waiting } from '../../core/waits/deadlocks/waits.js';
+import { type Poll, pollWhile } from '../../core/waits/long-poll.js';
+import { type AnyFunction, type CallTracker, unwrap } from '../../core/work/call-tracking.js';
+import { isOwnSignal } from '../../core/work/context.js';
+import { ALONE, sendAlone, type SendEnd } from '../../core/work/endings.js';
+import { callGraceMs, currentJob, onceOwner } from '../../core/work/job-context.js';
+import { quotesRefusedKey } from '../../core/work/refusals.js';
+import { classify } from '../../core/work/verdicts.js';
+import { failingJob } from '../../durable/state/refusing.js';
+import { routines } from '../../durable/state/routines.js';
+import { declareTool } from '../../durable/warnings/tools.js';
+import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../../errors.js';
+import { currentRun, followsUse } from '../../runs/current-run.js';
+import { currentFacts, unlessRecorded } from '../../runs/implicit-steps.js';
+import { checkOnce } from '../../runs/owners.js';
+import { homeOf } from '../../runs/placement.js';
+import { type Run, usedRun } from '../../runs/run.js';
+import type { Begun, CallHooks, Stage } from '../calls/hooks.js';
+import { checkFunction, keyArguments, splitSignal, wrap } from '../calls/wrapper.js';
+import { type ContextData, contextData, define, isSecondClosure } from './call-keys.js';
 
 // A key that was stored at feature level 1 has a failure in place of each release. Its last error then says how many
 // failures do not count.

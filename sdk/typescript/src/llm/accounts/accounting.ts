@@ -1,28 +1,28 @@
 /** Decides what each call needs, and acquires it in one hold. */
 
-import { BudgetExceededError, ConfigError, NotFoundError } from '../errors.js';
-import type { Hold } from '../operations/billing/holds.js';
-import { HANDLER } from '../operations/durable/history/rules.js';
-import { routines } from '../operations/durable/state/routines.js';
-import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
-import { currentJob } from '../operations/job-context.js';
-import { refuseInCheck } from '../runtime/checking.js';
-import { now } from '../runtime/clock.js';
-import type { Space } from '../session/space.js';
-import { noteRefusal } from '../verbs/context.js';
-import { currentRun } from '../verbs/current-run.js';
-import { holdDeclared } from '../verbs/holds.js';
-import { checkBudgets } from '../verbs/owners.js';
-import type { Run } from '../verbs/runs.js';
-import { Estimator, type TokenEstimate } from './estimates.js';
+import { refuseInCheck } from '../../core/runtime/checking.js';
+import { now } from '../../core/runtime/clock.js';
+import type { Space } from '../../core/session/space.js';
+import { noteRefusal } from '../../core/work/context.js';
+import { currentJob } from '../../core/work/job-context.js';
+import { HANDLER } from '../../durable/history/rules.js';
+import { routines } from '../../durable/state/routines.js';
+import { idleMeters } from '../../durable/warnings/idle-meters.js';
+import { BudgetExceededError, ConfigError, NotFoundError } from '../../errors.js';
+import type { Hold } from '../../limits/billing/holds.js';
+import { holdDeclared } from '../../limits/billing/named-holds.js';
+import { currentRun } from '../../runs/current-run.js';
+import { checkBudgets } from '../../runs/owners.js';
+import type { Run } from '../../runs/run.js';
+import { Estimator, type TokenEstimate } from '../pricing/estimates.js';
+import { undated } from '../pricing/model-names.js';
+import type { Price, Prices } from '../pricing/prices.js';
+import { finalRefusal } from '../refusals.js';
+import type { Demand } from '../usage.js';
 import { type Limits, unitsOf } from './limits.js';
-import { undated } from './model-names.js';
-import type { Price, Prices } from './prices.js';
-import { finalRefusal } from './refusals.js';
 import { explainRefusal, explainUnlimited, WaitCheck } from './reservations.js';
 import { forgetStored } from './stored-limits.js';
 import { type BillingTerms, Ticket } from './ticket.js';
-import type { Demand } from './usage.js';
 
 const MODEL_CHARACTERS = 256;
 const FIRST_LOOKUP_INTERVAL_MS = 60_000;

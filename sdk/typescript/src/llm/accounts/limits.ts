@@ -1,20 +1,20 @@
 /** The quotas, pools and budgets behind a meter's options. Python's meter uses the same names and settings. */
 
-import { checkCount, checkName, checkOptions, show } from '../arguments.js';
-import { AuthError, ConfigError } from '../errors.js';
-import { isPlainObject } from '../json.js';
-import { type Amount, formatAmount, minorUnit, parseAmount } from '../money.js';
-import { budgetFields } from '../operations/billing/settings.js';
-import { noteDeclared } from '../operations/billing/spending.js';
-import type { Space } from '../session/space.js';
-import { type OptionalBudget, parseBudget } from '../verbs/budget-settings.js';
-import { checkAtServe, declare } from '../verbs/declarations.js';
-import type { TokenEstimate } from './estimates.js';
-import { findEntry } from './model-names.js';
+import { checkCount, checkName, checkOptions, show } from '../../config/arguments.js';
+import { checkAtServe, declare } from '../../core/resources/declarations.js';
+import type { Named } from '../../core/resources/lookup.js';
+import { isPlainObject } from '../../core/runtime/json.js';
+import { type Amount, formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.js';
+import type { Space } from '../../core/session/space.js';
+import { AuthError, ConfigError } from '../../errors.js';
+import { type OptionalBudget, parseBudget } from '../../limits/billing/budget-settings.js';
+import { budgetFields } from '../../limits/billing/settings.js';
+import { noteDeclared } from '../../runs/spending.js';
+import type { TokenEstimate } from '../pricing/estimates.js';
+import { findEntry } from '../pricing/model-names.js';
+import type { Demand } from '../usage.js';
 import { ALL_PAUSES, keysFor, type Pause } from './pauses.js';
 import { readStored, type StoredLimits } from './stored-limits.js';
-import type { Demand } from './usage.js';
-import type { Named } from '../operations/lookup.js';
 
 // A hold waits for the first quota that is short, so the narrowest come first.
 const QUOTAS = { outputTpm: 'output_tpm', inputTpm: 'input_tpm', tpm: 'tpm', rpm: 'rpm' } as const;

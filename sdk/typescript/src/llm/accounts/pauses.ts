@@ -6,8 +6,8 @@
  */
 
 import { createHash } from 'node:crypto';
-import { objectAt, parse, textAt } from './formats/fields.js';
-import type { Demand } from './usage.js';
+import { objectAt, parse, textAt } from '../formats/fields.js';
+import type { Demand } from '../usage.js';
 
 export type Pause = 'short' | 'long';
 

@@ -1,10 +1,10 @@
 /** Explains why a call's reservation is refused, or makes it wait. */
 
-import { BudgetExceededError } from '../errors.js';
-import { formatAmount, minorUnit, parseAmount } from '../money.js';
-import { getByName, putByName } from '../operations/lookup.js';
-import { now, startTimer } from '../runtime/clock.js';
-import type { Space } from '../session/space.js';
+import { getByName, putByName } from '../../core/resources/lookup.js';
+import { now, startTimer } from '../../core/runtime/clock.js';
+import { formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.js';
+import type { Space } from '../../core/session/space.js';
+import { BudgetExceededError } from '../../errors.js';
 
 const WAIT_MS = 1000; // a shorter wait needs no explanation
 const LOOKUP_INTERVAL_MS = 60_000;

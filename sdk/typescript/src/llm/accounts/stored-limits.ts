@@ -1,9 +1,9 @@
 /** Finds the limits that the cluster stores under a meter's name, which the meter applies even if it omits them. */
 
-import { now } from '../runtime/clock.js';
-import { timings } from '../runtime/timings.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { now } from '../../core/runtime/clock.js';
+import { timings } from '../../core/runtime/timings.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
 
 export class StoredLimits {
   readonly readAt = now();

@@ -1,15 +1,13 @@
 /** Settles the hold of one call with its outcome. */
 
-import { formatAmount } from '../money.js';
-import type { Hold, Settlement } from '../operations/billing/holds.js';
-import type { Fields } from '../operations/durable/history/store.js';
-import { clamp } from '../runtime/clock.js';
-import { describeError } from '../runtime/log.js';
-import type { Estimator, TokenEstimate } from './estimates.js';
-import { remedyFor } from './guesses.js';
-import { type Quota, type Resources, unitsOf } from './limits.js';
-import { lengthOf } from './pauses.js';
-import type { Price, Quote } from './prices.js';
+import { clamp } from '../../core/runtime/clock.js';
+import { describeError } from '../../core/runtime/log.js';
+import { formatAmount } from '../../core/runtime/money.js';
+import type { Fields } from '../../durable/history/store.js';
+import type { Hold, Settlement } from '../../limits/billing/holds.js';
+import type { Estimator, TokenEstimate } from '../pricing/estimates.js';
+import { remedyFor } from '../pricing/guesses.js';
+import type { Price, Quote } from '../pricing/prices.js';
 import {
   type Billed,
   countedInput,
@@ -19,7 +17,9 @@ import {
   type RateLimited,
   REJECTED,
   totalCounts,
-} from './usage.js';
+} from '../usage.js';
+import { type Quota, type Resources, unitsOf } from './limits.js';
+import { lengthOf } from './pauses.js';
 
 const COOLDOWN_SECONDS = { min: 1, max: 3600 };
 

@@ -6,16 +6,16 @@
  */
 
 import { unescape } from 'node:querystring';
-import { ConflictError } from '../errors.js';
-import { hashArguments } from '../keys.js';
-import { sendCharge } from '../operations/background-retry.js';
-import type { Settlement } from '../operations/billing/holds.js';
-import type { Wire } from '../transport/routes.js';
-import type { Accountant } from './accounting.js';
-import { FORMATS } from './formats/index.js';
-import { measure } from './requests.js';
-import { billed, type Ticket } from './ticket.js';
-import type { Api, Billed, Demand } from './usage.js';
+import { hashArguments } from '../../core/identity/keys.js';
+import { sendCharge } from '../../core/session/background-retry.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { ConflictError } from '../../errors.js';
+import type { Settlement } from '../../limits/billing/holds.js';
+import type { Accountant } from '../accounts/accounting.js';
+import { billed, type Ticket } from '../accounts/ticket.js';
+import { FORMATS } from '../formats/index.js';
+import { measure } from '../requests.js';
+import type { Api, Billed, Demand } from '../usage.js';
 
 /** By the end of a quota's name. The other quotas count requests. */
 const TOKEN_QUOTAS = new Map([

@@ -1,7 +1,7 @@
 /** Passes the body of a response through a reader, and settles the call when its outcome is known. */
 
-import { onAbort } from '../runtime/signals.js';
-import type { Reader } from './readers.js';
+import { onAbort } from '../../core/runtime/signals.js';
+import type { Reader } from '../readers.js';
 
 /**
  * Reads `source` to its end, whether or not the caller does. A response that is dropped is therefore still settled.

@@ -1,36 +1,28 @@
 /** Wraps `fetch`, so that each request of a provider's client is metered. */
 
 import { unescape } from 'node:querystring';
-import { checkCount } from '../arguments.js';
-import { ConfigError, RunstateError } from '../errors.js';
-import { interruptible } from '../operations/durable/state/regions.js';
-import { type Routine, routines } from '../operations/durable/state/routines.js';
-import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
-import { noteUnsettledCall } from '../operations/durable/warnings/lost-slots.js';
-import { currentJob } from '../operations/job-context.js';
-import { describeError } from '../runtime/log.js';
-import { hasJobOrRun } from '../verbs/current-run.js';
-import { checkRequest, warnIfLate, warnIfUnrecorded } from '../verbs/owners.js';
-import type { Accountant } from './accounting.js';
-import { correct, label, retrievalOf } from './background.js';
-import { observeBody, withBody } from './bodies.js';
-import { embedInStep, isStepEmbedding } from './embeddings.js';
-import type { TokenEstimate } from './estimates.js';
-import { copyOf } from './fetch-arguments.js';
-import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
-import { isMediaPath, type MediaRequest, readRequest } from './formats/media.js';
-import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
-import { remedyFor } from './guesses.js';
-import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
-import { type MissedSettings, refuses, reportMissed } from './missed.js';
-import { currentSender, sendingFor } from './nesting.js';
-import { isPaidPost } from './paid.js';
-import { credentialOf } from './pauses.js';
-import { readerFor } from './readers.js';
-import { secretsOf } from './recorded-form.js';
-import { NotConnected, refuse, unsent, wasNotSent } from './refusals.js';
-import { type ModelRequest, RecordedCall, type Recorder } from './replay.js';
-import { EarlierRequests, identify } from './request-identity.js';
+import { checkCount } from '../../config/arguments.js';
+import { describeError } from '../../core/runtime/log.js';
+import { currentJob } from '../../core/work/job-context.js';
+import { interruptible } from '../../core/work/regions.js';
+import { type Routine, routines } from '../../durable/state/routines.js';
+import { idleMeters } from '../../durable/warnings/idle-meters.js';
+import { noteUnsettledCall } from '../../durable/warnings/lost-slots.js';
+import { ConfigError, RunstateError } from '../../errors.js';
+import { hasJobOrRun } from '../../runs/current-run.js';
+import { checkRequest, warnIfLate, warnIfUnrecorded } from '../../runs/owners.js';
+import type { Accountant } from '../accounts/accounting.js';
+import { credentialOf } from '../accounts/pauses.js';
+import type { Ticket } from '../accounts/ticket.js';
+import { at, isSet, type Json, objectAt, parse } from '../formats/fields.js';
+import { isMediaPath, type MediaRequest, readRequest } from '../formats/media.js';
+import { exhaustedSeconds, rateLimited } from '../formats/rate-limits.js';
+import { currentSender, sendingFor } from '../nesting.js';
+import { isPaidPost } from '../paid.js';
+import type { TokenEstimate } from '../pricing/estimates.js';
+import { remedyFor } from '../pricing/guesses.js';
+import { readerFor } from '../readers.js';
+import { NotConnected, refuse, unsent, wasNotSent } from '../refusals.js';
 import {
   apiOf,
   deploymentOf,
@@ -41,9 +33,17 @@ import {
   paidEndpoint,
   rejectsStreamUsage,
   withStreamUsage,
-} from './requests.js';
-import type { Ticket } from './ticket.js';
-import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
+} from '../requests.js';
+import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from '../usage.js';
+import { correct, label, retrievalOf } from './background.js';
+import { observeBody, withBody } from './bodies.js';
+import { copyOf } from './fetch-arguments.js';
+import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
+import { type MissedSettings, refuses, reportMissed } from './missed.js';
+import { embedInStep, isStepEmbedding } from './recording/embeddings.js';
+import { secretsOf } from './recording/recorded-form.js';
+import { type ModelRequest, RecordedCall, type Recorder } from './recording/replay.js';
+import { EarlierRequests, identify } from './recording/request-identity.js';
 
 // The `timeout` of a provider's client includes the wait, so the wait takes at most half of it by default.
 const CLIENT_TIMEOUT_SECONDS = 600;

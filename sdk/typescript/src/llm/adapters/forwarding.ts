@@ -5,12 +5,12 @@ import https from 'node:https';
 import type { Socket } from 'node:net';
 import { pipeline, Readable, type Transform } from 'node:stream';
 import zlib from 'node:zlib';
-import { ConfigError } from '../errors.js';
-import { chooseProxies, type Proxy } from '../proxy.js';
-import { startIoTimer } from '../runtime/clock.js';
-import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../transport/tunnel.js';
+import { chooseProxies, type Proxy } from '../../config/forward-proxy.js';
+import { startIoTimer } from '../../core/runtime/clock.js';
+import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../../core/transport/tunnel.js';
+import { ConfigError } from '../../errors.js';
+import { NotConnected } from '../refusals.js';
 import { unhookedFetch } from './instrument.js';
-import { NotConnected } from './refusals.js';
 
 const CONNECT_MS = 10_000; // the agent's own timeout covers the rest of a call
 const KEEP_ALIVE_MS = 60_000; // probes stop a NAT gateway from dropping the connection of a long, silent call

@@ -9,22 +9,22 @@ import { AsyncResource } from 'node:async_hooks';
 import { subscribe } from 'node:diagnostics_channel';
 import { unescape } from 'node:querystring';
 import { buffer } from 'node:stream/consumers';
-import { ConfigError } from '../errors.js';
-import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
-import { callStorage } from '../runtime/call-state.js';
-import { isChecking, refuseInCheck } from '../runtime/checking.js';
-import { hasJobOrRun } from '../verbs/current-run.js';
-import type { Accountant } from './accounting.js';
+import { callStorage } from '../../core/runtime/call-state.js';
+import { isChecking, refuseInCheck } from '../../core/runtime/checking.js';
+import { idleMeters } from '../../durable/warnings/idle-meters.js';
+import { ConfigError } from '../../errors.js';
+import { hasJobOrRun } from '../../runs/current-run.js';
+import type { Accountant } from '../accounts/accounting.js';
+import { currentSender } from '../nesting.js';
+import { isModelSocket, isPaidHost, isPaidPost } from '../paid.js';
+import { refuse } from '../refusals.js';
+import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from '../requests.js';
+import { checkUrl, Coverage, endpoints, furtherPathsOn } from '../servers.js';
 import { copies, type Copy } from './copies.js';
 import { type FetchSettings, meteredFetch } from './fetch.js';
 import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
 import { reportMissed, type Why } from './missed.js';
-import { currentSender } from './nesting.js';
 import { observe } from './other-libraries.js';
-import { isModelSocket, isPaidHost, isPaidPost } from './paid.js';
-import { refuse } from './refusals.js';
-import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from './requests.js';
-import { checkUrl, Coverage, endpoints, furtherPathsOn } from './servers.js';
 
 const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
 

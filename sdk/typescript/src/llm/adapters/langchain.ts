@@ -6,7 +6,7 @@
  * hook in that class covers them all. It is never removed.
  */
 
-import { binders, bindWork, callThrough, unlessInterrupted } from '../operations/bound-work.js';
+import { binders, bindWork, callThrough, unlessInterrupted } from '../../durable/through.js';
 import createLimiter from './langchain-limiter.cjs';
 
 interface Limiter {

@@ -1,9 +1,9 @@
 /** Decides what happens to a request that a meter sees but cannot charge. */
 
-import { routines } from '../operations/durable/state/routines.js';
-import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
-import type { Accountant } from './accounting.js';
-import { finalRefusal } from './refusals.js';
+import { routines } from '../../durable/state/routines.js';
+import { idleMeters } from '../../durable/warnings/idle-meters.js';
+import type { Accountant } from '../accounts/accounting.js';
+import { finalRefusal } from '../refusals.js';
 
 export interface MissedSettings {
   /** The option of `Meter`. */

@@ -4,7 +4,7 @@
  * Histories store hashes of these forms, so a change makes the jobs in progress diverge.
  */
 
-import { parse } from '../../json.js';
+import { parse } from '../../core/runtime/json.js';
 import type { Conversation } from './base.js';
 import { at, isObject, type Json, textAt } from './fields.js';
 import { derive } from './items.js';

@@ -1,6 +1,6 @@
 /** Reads JSON that a provider or a caller wrote. A value of the wrong type counts as missing. */
 
-import { parse as parseExactly } from '../../json.js';
+import { parse as parseExactly } from '../../core/runtime/json.js';
 
 export type Json = Record<string, unknown>;
 

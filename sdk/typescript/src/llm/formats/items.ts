@@ -5,7 +5,7 @@
  * change such an object.
  */
 
-import { canonicalJson } from '../../keys.js';
+import { canonicalJson } from '../../core/identity/keys.js';
 import { isObject, type Json } from './fields.js';
 
 const REQUESTS_KEPT = 8; // the items are forgotten once they are this many times as long as the longest request

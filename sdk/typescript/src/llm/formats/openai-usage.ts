@@ -1,6 +1,6 @@
 /** The `usage` object of OpenAI's APIs, with the additions of compatible servers. */
 
-import { minorUnit, parseAmount } from '../../money.js';
+import { minorUnit, parseAmount } from '../../core/runtime/money.js';
 import { type Billed, type Counts, isEmpty, type Usage } from '../usage.js';
 import { priceVariant } from './base.js';
 import { anyOf, at, countAt, type Json, objectAt, objectsAt, textAt, unknownQuantities } from './fields.js';

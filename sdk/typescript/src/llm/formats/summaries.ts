@@ -4,9 +4,9 @@
  * Each reader takes a whole response or one event of a stream, and accepts any JSON. Reasoning and media are left out.
  */
 
-import { shorten, type StoredSummary } from '../../operations/durable/history/content.js';
-import type { StreamedCall } from '../../operations/streams/call-parts.js';
-import type { Part } from '../../operations/streams/parts.js';
+import { shorten, type StoredSummary } from '../../durable/history/content.js';
+import type { StreamedCall } from '../../streams/call-parts.js';
+import type { Part } from '../../streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
 import { at, countAt, isObject, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';

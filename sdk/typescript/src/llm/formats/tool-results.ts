@@ -1,9 +1,9 @@
 /** Finds the results that a request returns for the model's latest tool calls. It accepts any JSON, and omits media. */
 
-import type { StreamedCall, ToolResult } from '../../operations/streams/call-parts.js';
+import { tryJson } from '../../core/runtime/json.js';
+import type { StreamedCall, ToolResult } from '../../streams/call-parts.js';
 import { listed } from './conversations.js';
 import { at, isObject, isSet, type Json, objectAt, objectsAt, textAt } from './fields.js';
-import { tryJson } from '../../json.js';
 
 type Item = StreamedCall | ToolResult;
 

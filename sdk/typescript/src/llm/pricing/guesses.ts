@@ -4,8 +4,8 @@
  * The names go into `Price.unpriced`, beside those of tools and quantities. Most have the form `what=value`.
  */
 
-import { show } from '../arguments.js';
-import type { Variant } from './usage.js';
+import { show } from '../../config/arguments.js';
+import type { Variant } from '../usage.js';
 
 export const OPTIONS = ['inference_geo', 'service_tier', 'speed'];
 

@@ -7,22 +7,11 @@
  * A named call also replaces the members that can be reopened, but only if the other results do not decide its `need`.
  */
 
-import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedError } from '../../errors.js';
-import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
-import type { TraceFields } from '../../operations/consuming/tracing.js';
-import type { WaitTarget } from '../../operations/deadlocks/reports.js';
-import { type Target, TARGETS_MAX } from '../../operations/durable/state/attempt-end.js';
-import { block } from '../../operations/durable/other-jobs/job-waits.js';
-import type { JobWait } from '../../operations/durable/state/routines.js';
-import { writePrepared } from '../../operations/durable/engine/stored-values.js';
-import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
-import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
-import { isOldFailure, reopen, type Undo, waitForUndo } from '../../operations/reopening.js';
-import { isUnfinished, type Task } from '../../operations/tasks.js';
-import { now, startTimer } from '../../runtime/clock.js';
-import { debug } from '../../runtime/log.js';
-import { retryWhileBusy, sendBatch, sendInBulk } from '../../session/batch.js';
-import type { Space } from '../../session/space.js';
+import { now, startTimer } from '../../core/runtime/clock.js';
+import { debug } from '../../core/runtime/log.js';
+import { createOrUndo, sendWithRetries } from '../../core/session/background-retry.js';
+import { retryWhileBusy, sendBatch, sendInBulk } from '../../core/session/batch.js';
+import type { Space } from '../../core/session/space.js';
 import {
   type Operation,
   operation,
@@ -30,11 +19,22 @@ import {
   type ResponseOf,
   type Route,
   type Wire,
-} from '../../transport/routes.js';
-import type { Reply, SendOptions } from '../../transport/transport.js';
-import { type Address, jobFields } from '../jobs.js';
+} from '../../core/transport/routes.js';
+import type { Reply, SendOptions } from '../../core/transport/transport.js';
+import type { WaitTarget } from '../../core/waits/deadlocks/reports.js';
+import { HOLD_MS, retryTransient } from '../../core/waits/long-poll.js';
+import { isOldFailure, reopen, type Undo, waitForUndo } from '../../core/waits/reopening.js';
+import { isUnfinished, type Task } from '../../core/waits/tasks.js';
+import { callingJob, currentJob, type JobContext } from '../../core/work/job-context.js';
+import type { TraceFields } from '../../core/work/tracing.js';
+import { writePrepared } from '../../durable/engine/stored-values.js';
+import { block } from '../../durable/other-jobs/job-waits.js';
+import { type Target, TARGETS_MAX } from '../../durable/state/attempt-end.js';
+import type { JobWait } from '../../durable/state/routines.js';
+import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedError } from '../../errors.js';
+import { type Address, jobFields } from '../jobs/job.js';
+import type { JobRequest } from '../options.js';
 import { byEnd, joinNamedGroup } from './named-group.js';
-import type { JobRequest } from './options.js';
 import { failedAfterResuming, retryTimes } from './resumed-members.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events

@@ -4,21 +4,21 @@
  * Its outcome has the results. If they do not fit in the history, it has a reference to their group instead.
  */
 
+import { hashArguments } from '../../core/identity/keys.js';
+import type { Space } from '../../core/session/space.js';
+import { unpack } from '../../core/values/payloads.js';
+import { retryTransient } from '../../core/waits/long-poll.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { interruptible, regions } from '../../core/work/regions.js';
+import { runStep, type Step } from '../../durable/flows.js';
+import { describe, type Description, rebuild } from '../../durable/history/exceptions.js';
+import { isStart } from '../../durable/history/rules.js';
+import { withJobWait } from '../../durable/other-jobs/job-waits.js';
+import { type JobWait, type Routine, routines } from '../../durable/state/routines.js';
 import { NonRetryableError, NotFoundError } from '../../errors.js';
-import { hashArguments } from '../../keys.js';
-import { describe, type Description, rebuild } from '../../operations/durable/history/exceptions.js';
-import { runStep, type Step } from '../../operations/durable/flows.js';
-import { withJobWait } from '../../operations/durable/other-jobs/job-waits.js';
-import { interruptible, regions } from '../../operations/durable/state/regions.js';
-import { type JobWait, type Routine, routines } from '../../operations/durable/state/routines.js';
-import { isStart } from '../../operations/durable/history/rules.js';
-import { retryTransient } from '../../operations/long-poll.js';
-import { unpack } from '../../operations/payloads.js';
-import type { Task } from '../../operations/tasks.js';
-import type { Space } from '../../session/space.js';
-import { Job, TaskFailedError } from '../jobs.js';
-import { place, type Placement } from '../placement.js';
-import type { Run } from '../runs.js';
+import { place, type Placement } from '../../runs/placement.js';
+import type { Run } from '../../runs/run.js';
+import { Job, TaskFailedError } from '../jobs/job.js';
 import { PAGE_SIZE } from './gather-group.js';
 
 type Item = { result: unknown } | { error: Description };

@@ -1,31 +1,39 @@
 /** `Queue.gather`: sends many jobs, and collects as many results as the caller needs. */
 
-import { type Abortable, checkCallback, checkCount, checkName, checkOptions, isList, show } from '../../arguments.js';
-import { type Duration, timeoutMs } from '../../durations.js';
+import {
+  type Abortable,
+  checkCallback,
+  checkCount,
+  checkName,
+  checkOptions,
+  isList,
+  show,
+} from '../../config/arguments.js';
+import { type Duration, timeoutMs } from '../../config/durations.js';
+import { now, startTimer } from '../../core/runtime/clock.js';
+import { abortable, type LinkedController, withController } from '../../core/runtime/signals.js';
+import type { Space } from '../../core/session/space.js';
+import { isReference, unescaped, unpack } from '../../core/values/payloads.js';
+import type { WaitTarget } from '../../core/waits/deadlocks/reports.js';
+import { waiting } from '../../core/waits/deadlocks/waits.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { isOwnSignal } from '../../core/work/context.js';
+import { currentJob, type JobContext, waitingForQueue } from '../../core/work/job-context.js';
+import { regions } from '../../core/work/regions.js';
+import { traceSend } from '../../core/work/tracing.js';
+import { evaluating, isLate } from '../../durable/other-jobs/job-waits.js';
+import { watchingOwnTimer } from '../../durable/other-jobs/own-timers.js';
+import { failingJob } from '../../durable/state/refusing.js';
+import type { JobWait } from '../../durable/state/routines.js';
 import { ConfigError, TimeoutError } from '../../errors.js';
-import { traceSend } from '../../operations/consuming/tracing.js';
-import type { WaitTarget } from '../../operations/deadlocks/reports.js';
-import { waiting } from '../../operations/deadlocks/waits.js';
-import { evaluating, isLate } from '../../operations/durable/other-jobs/job-waits.js';
-import { watchingOwnTimer } from '../../operations/durable/other-jobs/own-timers.js';
-import { regions } from '../../operations/durable/state/regions.js';
-import { failingJob } from '../../operations/durable/state/refusing.js';
-import type { JobWait } from '../../operations/durable/state/routines.js';
-import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
-import { isReference, unescaped, unpack } from '../../operations/payloads.js';
-import type { Task } from '../../operations/tasks.js';
-import { now, startTimer } from '../../runtime/clock.js';
-import { abortable, type LinkedController, withController } from '../../runtime/signals.js';
-import type { Space } from '../../session/space.js';
-import { isOwnSignal } from '../context.js';
-import { currentRun } from '../current-run.js';
-import { type Address, taskFailed, TaskFailedError } from '../jobs.js';
-import type { Run } from '../runs.js';
+import { currentRun } from '../../runs/current-run.js';
+import type { Run } from '../../runs/run.js';
+import { numberEqualRequests } from '../job-keys.js';
+import { type Address, taskFailed, TaskFailedError } from '../jobs/job.js';
+import { checkPriority, type JobRequest, type JobSettings } from '../options.js';
 import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather-group.js';
 import { type Collected, gatherAsStep, isReplaying, lastCallBeforePause } from './gather-step.js';
 import { endTime } from './named-group.js';
-import { numberEqualRequests } from './job-keys.js';
-import { checkPriority, type JobRequest, type JobSettings } from './options.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /**

@@ -1,12 +1,12 @@
 /** What the callers of a named `gather` must agree on, in both SDKs: its inputs, and the order of its results. */
 
 import { createHash } from 'node:crypto';
+import type { Space } from '../../core/session/space.js';
+import type { BodyOf, Wire } from '../../core/transport/routes.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { callingJob } from '../../core/work/job-context.js';
 import { ConflictError } from '../../errors.js';
-import { callingJob } from '../../operations/job-context.js';
-import type { Task } from '../../operations/tasks.js';
-import type { Space } from '../../session/space.js';
-import type { BodyOf, Wire } from '../../transport/routes.js';
-import type { JobRequest } from './options.js';
+import type { JobRequest } from '../options.js';
 
 const DIFFERENCES: Record<string, string> = {
   mailboxId: 'another queue',

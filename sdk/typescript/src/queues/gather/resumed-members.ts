@@ -6,8 +6,8 @@
  * a person has approved. If it then fails, the retry reaches it, as it reaches any older job that fails late.
  */
 
+import type { Task } from '../../core/waits/tasks.js';
 import { NotFoundError } from '../../errors.js';
-import type { Task } from '../../operations/tasks.js';
 
 /** No failure is older than this. Without any time, the cluster would use that of the reopening. */
 const NO_RETRY = '1970-01-01T00:00:00.000Z';

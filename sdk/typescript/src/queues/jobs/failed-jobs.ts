@@ -1,12 +1,12 @@
 /** Lists and retries the failed jobs of a queue, in a run and its descendants. */
 
-import { type Abortable, checkOptions, show } from '../../arguments.js';
+import { type Abortable, checkOptions, show } from '../../config/arguments.js';
+import { retryWhileBusy } from '../../core/session/batch.js';
+import type { Space } from '../../core/session/space.js';
+import type { Task } from '../../core/waits/tasks.js';
 import { ConfigError } from '../../errors.js';
-import type { Task } from '../../operations/tasks.js';
-import { retryWhileBusy } from '../../session/batch.js';
-import type { Space } from '../../session/space.js';
-import { type Address, jobError, TaskFailedError } from '../jobs.js';
-import type { Run } from '../runs.js';
+import type { Run } from '../../runs/run.js';
+import { type Address, jobError, TaskFailedError } from './job.js';
 
 const PAGE_SIZE = 128; // the IDs of a page must fit one URL
 const PAYLOAD_READS = 32; // concurrent reads from the payload store

@@ -10,12 +10,12 @@
  * warns if it has dropped any and the caller lacks the latest one.
  */
 
-import { CursorExpiredError } from '../errors.js';
-import { type EventPage, warnOfGap } from '../handles/events.js';
-import { HOLD_MS } from '../operations/long-poll.js';
-import { isUnfinished, type Task } from '../operations/tasks.js';
-import type { Space } from '../session/space.js';
-import { runEvent, type RunEvent } from './events.js';
+import type { Space } from '../../core/session/space.js';
+import { HOLD_MS } from '../../core/waits/long-poll.js';
+import { isUnfinished, type Task } from '../../core/waits/tasks.js';
+import { CursorExpiredError } from '../../errors.js';
+import { type EventPage, warnOfGap } from '../../runs/observing/event-log.js';
+import { runEvent, type RunEvent } from '../../runs/observing/events.js';
 import { jobStatus } from './job-status.js';
 
 const END_EVENTS = new Set(['task.succeeded', 'task.failed', 'task.cancelled', 'task.expired']);

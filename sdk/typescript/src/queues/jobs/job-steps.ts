@@ -1,15 +1,15 @@
 /** Lists the history of a durable job, with or without its content. */
 
-import { hasCode } from '../codes.js';
-import { AuthError, DivergedError } from '../errors.js';
-import { readContents, type StepContent } from '../operations/durable/history/content.js';
-import { decode, readPages } from '../operations/durable/history/store.js';
-import { writtenBy } from '../operations/durable/state/builds.js';
-import { stepKey } from '../operations/durable/state/step-keys.js';
-import { isGone } from '../operations/durable/state/step-names.js';
-import { unpack } from '../operations/payloads.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { hasCode } from '../../codes.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { unpack } from '../../core/values/payloads.js';
+import { readContents, type StepContent } from '../../durable/history/content.js';
+import { decode, readPages } from '../../durable/history/store.js';
+import { writtenBy } from '../../durable/state/builds.js';
+import { stepKey } from '../../durable/state/step-keys.js';
+import { isGone } from '../../durable/state/step-names.js';
+import { AuthError, DivergedError } from '../../errors.js';
 
 /** A model call, a step or a wait of a durable job. */
 export interface JobStep {

@@ -4,42 +4,49 @@
  * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
  */
 
-import { type Abortable, checkCount, checkFlag, checkName, checkOptions, show } from '../arguments.js';
-import { type Duration, timeoutMs } from '../durations.js';
-import { ConfigError, type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../errors.js';
-import type { TraceFields } from '../operations/consuming/tracing.js';
-import { waiting } from '../operations/deadlocks/waits.js';
-import type { Child } from '../operations/durable/other-jobs/children.js';
-import { watchingOwnTimer } from '../operations/durable/other-jobs/own-timers.js';
-import { endingOf } from '../operations/durable/other-jobs/recorded-call.js';
-import { interruptible } from '../operations/durable/state/regions.js';
-import { type JobWait, routines } from '../operations/durable/state/routines.js';
-import { writePrepared } from '../operations/durable/engine/stored-values.js';
-import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../operations/job-context.js';
-import { retryTransient, type Wait } from '../operations/long-poll.js';
-import type { ResourceRef } from '../operations/lookup.js';
-import { isReference, pack, type Packed, unescaped, unpack } from '../operations/payloads.js';
-import { isOldFailure, receiveFailure, reopen, waitForUndo } from '../operations/reopening.js';
-import { unstreamed } from '../operations/streams/choices.js';
-import { checkCursor, type Extra, Subscription } from '../operations/streams/subscriptions.js';
-import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
-import { now } from '../runtime/clock.js';
-import { retryWhileBusy } from '../session/batch.js';
-import { isSameSpace, type Space } from '../session/space.js';
-import type { BodyOf, Wire } from '../transport/routes.js';
-import { isOwnSignal } from './context.js';
-import { checkAfter, type EventsOptions, type RunEvent } from './events.js';
-import { sendAsStep } from './implicit-steps.js';
+import { type Abortable, checkCount, checkFlag, checkName, checkOptions, show } from '../../config/arguments.js';
+import { type Duration, timeoutMs } from '../../config/durations.js';
+import type { ResourceRef } from '../../core/resources/lookup.js';
+import { now } from '../../core/runtime/clock.js';
+import { retryWhileBusy } from '../../core/session/batch.js';
+import { isSameSpace, type Space } from '../../core/session/space.js';
+import type { BodyOf, Wire } from '../../core/transport/routes.js';
+import { isReference, pack, type Packed, unescaped, unpack } from '../../core/values/payloads.js';
+import { waiting } from '../../core/waits/deadlocks/waits.js';
+import { retryTransient, type Wait } from '../../core/waits/long-poll.js';
+import { isOldFailure, receiveFailure, reopen, waitForUndo } from '../../core/waits/reopening.js';
+import { isUnfinished, type Task, waitForTask } from '../../core/waits/tasks.js';
+import { isOwnSignal } from '../../core/work/context.js';
+import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../../core/work/job-context.js';
+import { interruptible } from '../../core/work/regions.js';
+import type { TraceFields } from '../../core/work/tracing.js';
+import { writePrepared } from '../../durable/engine/stored-values.js';
+import type { Child } from '../../durable/other-jobs/children.js';
+import { watchingOwnTimer } from '../../durable/other-jobs/own-timers.js';
+import { endingOf } from '../../durable/other-jobs/recorded-call.js';
+import type { QuestionFields } from '../../durable/questions.js';
+import { type JobWait, routines } from '../../durable/state/routines.js';
+import {
+  ConfigError,
+  type ErrorFields,
+  NotFoundError,
+  RunstateError,
+  StoppedError,
+  TimeoutError,
+} from '../../errors.js';
+import { sendAsStep } from '../../runs/implicit-steps.js';
+import { checkAfter, type EventsOptions, type RunEvent } from '../../runs/observing/events.js';
+import { usedRun } from '../../runs/run.js';
+import { unstreamed } from '../../streams/choices.js';
+import { EXTRAS, extrasOf, iterate, type Piece, type StreamOptions } from '../../streams/pieces.js';
+import { checkCursor, type Extra, Subscription } from '../../streams/subscriptions.js';
+import type { JobRequest } from '../options.js';
 import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
 import { offerMessage } from './offers.js';
-import { type AnswerOptions, listQuestions, type QuestionRow, type QuestionsOptions } from './questions.js';
-import type { JobRequest } from './queues/options.js';
-import { usedRun } from './runs.js';
-import { EXTRAS, extrasOf, iterate, type Piece, type StreamOptions } from './streams/pieces.js';
+import { type AnswerOptions, listQuestions, type QuestionRow, type QuestionsOptions } from './question-rows.js';
 import type { Within } from './within.js';
-import type { QuestionFields } from '../operations/durable/questions.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {

@@ -1,8 +1,8 @@
 /** Sends a message to a job that can still read it. */
 
-import { ConflictError, NotFoundError } from '../errors.js';
-import type { Space } from '../session/space.js';
-import type { BodyOf } from '../transport/routes.js';
+import type { Space } from '../../core/session/space.js';
+import type { BodyOf } from '../../core/transport/routes.js';
+import { ConflictError, NotFoundError } from '../../errors.js';
 
 /** Returns whether the job has read the message or can still read it. Its `queue` is checked. */
 export async function offerMessage(

@@ -1,9 +1,9 @@
 /** The data of a question that a durable job has asked, and the requests that read questions. */
 
-import { type Abortable, checkCount, checkOptions, show } from '../arguments.js';
-import { NotFoundError } from '../errors.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { type Abortable, checkCount, checkOptions, show } from '../../config/arguments.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { NotFoundError } from '../../errors.js';
 
 const PAGE_SIZE = 500;
 const ID = /^[\w-]{1,64}$/;

@@ -1,16 +1,16 @@
 /** Serves a job's stream to a browser as server-sent events. */
 
-import { type Abortable, checkOptions, show } from '../../arguments.js';
+import { type Abortable, checkOptions, show } from '../../config/arguments.js';
+import { now, startTimer } from '../../core/runtime/clock.js';
+import { describeError } from '../../core/runtime/log.js';
+import { LinkedController, onAbort, withController } from '../../core/runtime/signals.js';
 import { ConfigError, CursorExpiredError, NotFoundError } from '../../errors.js';
-import { checkCursor, type Extra, type Subscription } from '../../operations/streams/subscriptions.js';
-import { now, startTimer } from '../../runtime/clock.js';
-import { describeError } from '../../runtime/log.js';
-import { LinkedController, onAbort, withController } from '../../runtime/signals.js';
-import { Job } from '../jobs.js';
-import { AgUiEncoder } from './ag-ui.js';
-import { AiSdkEncoder } from './ai-sdk.js';
-import { type ExtraOptions, EXTRAS, extrasOf } from './pieces.js';
-import { COMMENT, COMMENT_MS, type Encoder, PiecesEncoder, type Reason } from './sse-formats.js';
+import { AgUiEncoder } from '../../streams/ag-ui.js';
+import { AiSdkEncoder } from '../../streams/ai-sdk.js';
+import { type ExtraOptions, EXTRAS, extrasOf } from '../../streams/pieces.js';
+import { COMMENT, COMMENT_MS, type Encoder, PiecesEncoder, type Reason } from '../../streams/sse-formats.js';
+import { checkCursor, type Extra, type Subscription } from '../../streams/subscriptions.js';
+import { Job } from './job.js';
 
 /** The headers of a response whose body is from `sse`. */
 export const SSE_HEADERS: Readonly<Record<string, string>> = Object.freeze({

@@ -1,14 +1,14 @@
 /** Lists the jobs of a queue that wait for a message, in a run and its descendants. */
 
-import { type Abortable, checkCount, checkOptions, show } from '../../arguments.js';
+import { type Abortable, checkCount, checkOptions, show } from '../../config/arguments.js';
+import type { Space } from '../../core/session/space.js';
+import type { Task } from '../../core/waits/tasks.js';
 import { ConfigError } from '../../errors.js';
-import type { Task } from '../../operations/tasks.js';
-import type { Space } from '../../session/space.js';
-import type { RunEvent } from '../events.js';
-import { jobStatus } from '../job-status.js';
-import { Job } from '../jobs.js';
-import type { AnswerOptions } from '../questions.js';
+import type { RunEvent } from '../../runs/observing/events.js';
 import type { Source } from './failed-jobs.js';
+import { Job } from './job.js';
+import { jobStatus } from './job-status.js';
+import type { AnswerOptions } from './question-rows.js';
 
 const PAGE_SIZE = 500;
 

@@ -1,11 +1,11 @@
 /** The check behind `queue.job(id, { within: run })`: whether a job is in a run or in one of its descendants. */
 
-import { checkOptions, show } from '../arguments.js';
-import { ConfigError, NotFoundError, ValidationError } from '../errors.js';
-import type { Task } from '../operations/tasks.js';
-import { isSameSpace, type Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import type { Run } from './runs.js';
+import { checkOptions, show } from '../../config/arguments.js';
+import { isSameSpace, type Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { ConfigError, NotFoundError, ValidationError } from '../../errors.js';
+import type { Run } from '../../runs/run.js';
 
 /** Returns the current run of a client, or `undefined` for any other value. */
 export type RunOf = (client: unknown) => Run | undefined;

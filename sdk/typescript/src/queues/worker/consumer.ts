@@ -10,19 +10,19 @@
  * once, and a misconfiguration ends it. A full space is a temporary refusal even if the handler has started.
  */
 
+import { now, sleep, uniform, waitAtMost } from '../../core/runtime/clock.js';
+import { describeError, errorReport } from '../../core/runtime/log.js';
+import { abortable, LinkedController, whenAborted } from '../../core/runtime/signals.js';
+import { timings } from '../../core/runtime/timings.js';
+import { drained } from '../../core/runtime/turns.js';
+import type { Space } from '../../core/session/space.js';
+import { retryTransient } from '../../core/waits/long-poll.js';
+import { CallTracker } from '../../core/work/call-tracking.js';
+import { watchCancellation } from '../../core/work/cancellations.js';
+import type { LeasedMessage } from '../../core/work/deliveries.js';
+import { JobContext } from '../../core/work/job-context.js';
+import { classify, isMisconfiguration } from '../../core/work/verdicts.js';
 import { LeaseLostError, StoppedError } from '../../errors.js';
-import { now, sleep, uniform, waitAtMost } from '../../runtime/clock.js';
-import { describeError, errorReport } from '../../runtime/log.js';
-import { abortable, LinkedController, whenAborted } from '../../runtime/signals.js';
-import { timings } from '../../runtime/timings.js';
-import { drained } from '../../runtime/turns.js';
-import type { Space } from '../../session/space.js';
-import { CallTracker } from '../call-tracking.js';
-import { JobContext } from '../job-context.js';
-import { retryTransient } from '../long-poll.js';
-import { watchCancellation } from './cancellations.js';
-import type { LeasedMessage } from './deliveries.js';
-import { classify, isMisconfiguration } from './verdicts.js';
 
 const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
 const REFUSAL_PAUSE_MS = { first: 250, max: 10_000 };

@@ -1,8 +1,8 @@
 /** The runs in which a worker's handlers work. A run is kept only while it has a handler, and entering it is free. */
 
-import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
-import { onAbort } from '../../runtime/signals.js';
-import { Run, usedRun } from '../runs.js';
+import { onAbort } from '../../core/runtime/signals.js';
+import type { LeasedMessage } from '../../core/work/deliveries.js';
+import { Run, usedRun } from '../../runs/run.js';
 
 export class JobRuns {
   readonly #home: Run;

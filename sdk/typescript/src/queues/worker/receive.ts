@@ -6,18 +6,18 @@
  */
 
 import { hasCode } from '../../codes.js';
+import { DEFAULT_SECONDS } from '../../core/leases/duration.js';
+import type { Lease } from '../../core/leases/lease.js';
+import { type Instant, now, uniform } from '../../core/runtime/clock.js';
+import { timings } from '../../core/runtime/timings.js';
+import { TimeSlice } from '../../core/runtime/turns.js';
+import { sendWithRetries } from '../../core/session/background-retry.js';
+import type { Space } from '../../core/session/space.js';
+import { inSpace, operation, type Wire } from '../../core/transport/routes.js';
+import type { SendOptions } from '../../core/transport/transport.js';
+import { HOLD_MS_MAX } from '../../core/waits/long-poll.js';
+import { LeasedMessage, type Message } from '../../core/work/deliveries.js';
 import { LeaseLostError } from '../../errors.js';
-import { DEFAULT_SECONDS } from '../../leases/duration.js';
-import type { Lease } from '../../leases/lease.js';
-import { type Instant, now, uniform } from '../../runtime/clock.js';
-import { timings } from '../../runtime/timings.js';
-import { TimeSlice } from '../../runtime/turns.js';
-import type { Space } from '../../session/space.js';
-import { inSpace, operation, type Wire } from '../../transport/routes.js';
-import type { SendOptions } from '../../transport/transport.js';
-import { sendWithRetries } from '../background-retry.js';
-import { HOLD_MS_MAX } from '../long-poll.js';
-import { LeasedMessage, type Message } from './deliveries.js';
 
 const ADMIT_MAX = 64; // the server's limit on the tasks of one request
 

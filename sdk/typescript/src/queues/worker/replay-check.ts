@@ -1,29 +1,29 @@
 /** The two replay checks: of one job before it succeeds, and of all unfinished jobs before a deploy. */
 
-import { checkCount, checkOptions } from '../../arguments.js';
+import { checkCount, checkOptions } from '../../config/arguments.js';
+import { canonicalJson } from '../../core/identity/keys.js';
+import { outsideCalls } from '../../core/runtime/call-state.js';
+import { now } from '../../core/runtime/clock.js';
+import { printable } from '../../core/runtime/log.js';
+import type { Session } from '../../core/session/session.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { copyJson, unpack } from '../../core/values/payloads.js';
+import type { Task } from '../../core/waits/tasks.js';
+import { CallTracker } from '../../core/work/call-tracking.js';
+import type { LeasedMessage } from '../../core/work/deliveries.js';
+import { Check, type Finding } from '../../durable/check.js';
+import { runHandler } from '../../durable/handlers.js';
+import { shorten } from '../../durable/history/content.js';
+import type { CheckMode } from '../../durable/state/routines.js';
 import { ConfigError, DivergedError, NotFoundError } from '../../errors.js';
-import { canonicalJson } from '../../keys.js';
+import { runCall } from '../../limits/calls/wrapper.js';
 // eslint-disable-next-line no-restricted-imports -- a check must recognize model calls, also in a program without a meter
-import { watchRequests } from '../../llm/instrument.js';
-import { CallTracker } from '../../operations/call-tracking.js';
-import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
-import { Check, type Finding } from '../../operations/durable/check.js';
-import { shorten } from '../../operations/durable/history/content.js';
-import { runHandler } from '../../operations/durable/handlers.js';
-import type { CheckMode } from '../../operations/durable/state/routines.js';
-import { copyJson, unpack } from '../../operations/payloads.js';
-import type { Task } from '../../operations/tasks.js';
-import { outsideCalls } from '../../runtime/call-state.js';
-import { now } from '../../runtime/clock.js';
-import { printable } from '../../runtime/log.js';
-import type { Session } from '../../session/session.js';
-import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
-import { lacksContent } from '../job-steps.js';
-import { Run, usedRun } from '../runs.js';
-import { runCall } from '../wrapper.js';
-import type { Queue, QueueDefinition } from './queue.js';
-import { chooseQueues } from './redefinitions.js';
+import { watchRequests } from '../../llm/adapters/instrument.js';
+import { Run, usedRun } from '../../runs/run.js';
+import { lacksContent } from '../jobs/job-steps.js';
+import type { Queue, QueueDefinition } from '../queue.js';
+import { chooseQueues } from '../redefinitions.js';
 
 const PROGRESS_MS = 5000;
 const CAUSE_CHARACTERS = 1000;

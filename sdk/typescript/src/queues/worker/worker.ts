@@ -1,23 +1,23 @@
 /** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
 
-import { checkCount, checkOptions } from '../../arguments.js';
-import { type Duration, timeoutMs } from '../../durations.js';
+import { checkCount, checkOptions } from '../../config/arguments.js';
+import { type Duration, timeoutMs } from '../../config/durations.js';
+import { checkDeclarations } from '../../core/resources/declarations.js';
+import { LinkedController, withController } from '../../core/runtime/signals.js';
+import type { Session } from '../../core/session/session.js';
+import { HOLD_MS } from '../../core/waits/long-poll.js';
+import { loadTracing } from '../../core/work/tracing.js';
+import { FORMAT } from '../../durable/history/rules.js';
 import { StoppedError } from '../../errors.js';
-import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/consuming/consumer.js';
-import { receive } from '../../operations/consuming/receive.js';
-import { loadTracing } from '../../operations/consuming/tracing.js';
-import { FORMAT } from '../../operations/durable/history/rules.js';
-import { HOLD_MS } from '../../operations/long-poll.js';
-import { LinkedController, withController } from '../../runtime/signals.js';
-import type { Session } from '../../session/session.js';
-import { currentRun, followsUse, outsideUse } from '../current-run.js';
-import { checkDeclarations } from '../declarations.js';
-import type { Address } from '../jobs.js';
-import type { Run } from '../runs.js';
+import { currentRun, followsUse, outsideUse } from '../../runs/current-run.js';
+import type { Run } from '../../runs/run.js';
+import type { Address } from '../jobs/job.js';
+import type { Queue, QueueDefinition } from '../queue.js';
+import { chooseQueues, ServedQueue } from '../redefinitions.js';
 import { Attempt } from './attempt.js';
+import { Consumer, type ConsumerSettings, StopRequest } from './consumer.js';
 import { JobRuns } from './job-runs.js';
-import type { Queue, QueueDefinition } from './queue.js';
-import { chooseQueues, ServedQueue } from './redefinitions.js';
+import { receive } from './receive.js';
 
 export interface ServeOptions {
   /**

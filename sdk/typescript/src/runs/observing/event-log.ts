@@ -1,11 +1,11 @@
 /** Each space has an ordered event log that records state changes, such as an acquired claim or a failed task. */
 
-import { checkCount, checkOptions, show } from '../arguments.js';
-import { ConfigError } from '../errors.js';
-import { duringAttempt } from '../operations/job-context.js';
-import { HOLD_MS, retryTransient } from '../operations/long-poll.js';
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import { checkCount, checkOptions, show } from '../../config/arguments.js';
+import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
+import { HOLD_MS, retryTransient } from '../../core/waits/long-poll.js';
+import { duringAttempt } from '../../core/work/job-context.js';
+import { ConfigError } from '../../errors.js';
 
 export type EventPage = Wire<'EventPage'>;
 

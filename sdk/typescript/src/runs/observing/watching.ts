@@ -1,8 +1,8 @@
 /** The `status` verb: reads a run's current state. */
 
-import { AuthError } from '../errors.js';
-import { DiagnosticsAPI, type RunDetails } from '../handles/diagnostics.js';
-import type { Run } from './runs.js';
+import { AuthError } from '../../errors.js';
+import type { Run } from '../run.js';
+import { DiagnosticsAPI, type RunDetails } from './diagnostics.js';
 
 const STATES = { ACTIVE: 'running', CANCELLED: 'stopped', COMPLETED: 'finished', EXPIRED: 'expired' } as const;
 

@@ -1,10 +1,10 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { startRun } from '../support/claims.js';
-import { useWallClock } from '../support/clocks.js';
-import { json, nextRequest } from '../support/proxy.js';
-import { BEFORE_EXPIRY_MS, eventually, range } from '../support/server.js';
-import { DEFAULTS, useTimings } from '../support/timings.js';
+import { startRun } from '../../support/claims.js';
+import { useWallClock } from '../../support/clocks.js';
+import { json, nextRequest } from '../../support/proxy.js';
+import { BEFORE_EXPIRY_MS, eventually, range } from '../../support/server.js';
+import { DEFAULTS, useTimings } from '../../support/timings.js';
 
 describe('a claim', { concurrency: true }, () => {
   it('has one owner at a time, each with a higher generation', async (t) => {

@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { startRun } from '../support/claims.js';
-import { useWallClock } from '../support/clocks.js';
+import { startRun } from '../../support/claims.js';
+import { useWallClock } from '../../support/clocks.js';
 
 const origin = process.hrtime.bigint() - BigInt(Math.round(performance.now() * 1e6));
 

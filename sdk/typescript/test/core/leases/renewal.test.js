@@ -2,13 +2,13 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Leases } from '../../dist/leases/leases.js';
-import { renewals, startRun } from '../support/claims.js';
-import { realTime } from '../support/clocks.js';
-import { startProgram } from '../support/program.js';
-import { json } from '../support/proxy.js';
-import { deferred, eventually, startServer } from '../support/server.js';
-import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
+import { Leases } from '../../../dist/core/leases/leases.js';
+import { renewals, startRun } from '../../support/claims.js';
+import { realTime } from '../../support/clocks.js';
+import { startProgram } from '../../support/program.js';
+import { json } from '../../support/proxy.js';
+import { deferred, eventually, startServer } from '../../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../../support/timings.js';
 
 const lost = (lease) => eventually(() => lease.signal.aborted);
 

@@ -1,9 +1,9 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { startNode, transportTo } from '../support/nodes.js';
-import { json, operations } from '../support/proxy.js';
-import { eventually } from '../support/server.js';
-import { startClient } from '../support/verbs.js';
+import { startNode, transportTo } from '../../support/nodes.js';
+import { json, operations } from '../../support/proxy.js';
+import { eventually } from '../../support/server.js';
+import { startClient } from '../../support/verbs.js';
 
 const WRITE = { method: 'POST', path: '/v1/spaces/s/claims', body: {} };
 const STATUSES = { UNAVAILABLE: 503, RATE_LIMITED: 429, RESOURCE_EXHAUSTED: 507 };

@@ -1,10 +1,10 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { Coalescer } from '../../dist/transport/coalescing.js';
-import { startRun } from '../support/claims.js';
-import { startNode, transportTo } from '../support/nodes.js';
-import { json, nextRequest } from '../support/proxy.js';
-import { block, deferred, eventually, range } from '../support/server.js';
+import { Coalescer } from '../../../dist/core/transport/coalescing.js';
+import { startRun } from '../../support/claims.js';
+import { startNode, transportTo } from '../../support/nodes.js';
+import { json, nextRequest } from '../../support/proxy.js';
+import { block, deferred, eventually, range } from '../../support/server.js';
 
 const write = (name) => ({ method: 'POST', path: '/v1/spaces/s/scopes', body: { name } });
 const lastSegments = (node) => node.requests.map(({ path }) => path.split('/').at(-1));

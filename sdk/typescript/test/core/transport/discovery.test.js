@@ -3,11 +3,11 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Runstate } from 'runstate-cluster-sdk';
-import { Endpoints } from '../../dist/transport/endpoints.js';
-import { realTime } from '../support/clocks.js';
-import { startNode, transportTo } from '../support/nodes.js';
-import { json } from '../support/proxy.js';
-import { eventually } from '../support/server.js';
+import { Endpoints } from '../../../dist/core/transport/endpoints.js';
+import { realTime } from '../../support/clocks.js';
+import { startNode, transportTo } from '../../support/nodes.js';
+import { json } from '../../support/proxy.js';
+import { eventually } from '../../support/server.js';
 
 const READ = { method: 'GET', path: '/v1/whoami' };
 const LEAVING = { error: { code: 'UNAVAILABLE', message: 'n1 was removed from the cluster; use another node' } };

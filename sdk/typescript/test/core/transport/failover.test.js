@@ -3,11 +3,11 @@ import { once } from 'node:events';
 import http from 'node:http';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Endpoints } from '../../dist/transport/endpoints.js';
-import { startNode, stoppedNode, transportTo } from '../support/nodes.js';
-import { json } from '../support/proxy.js';
-import { deferred, eventually } from '../support/server.js';
-import { DEFAULTS, useTimings } from '../support/timings.js';
+import { Endpoints } from '../../../dist/core/transport/endpoints.js';
+import { startNode, stoppedNode, transportTo } from '../../support/nodes.js';
+import { json } from '../../support/proxy.js';
+import { deferred, eventually } from '../../support/server.js';
+import { DEFAULTS, useTimings } from '../../support/timings.js';
 
 const WRITE = { method: 'POST', path: '/v1/spaces/s/scopes', body: { name: 'café 😀' } };
 const READ = { method: 'GET', path: '/v1/spaces/s/scopes' };

@@ -2,9 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { stoppedNode } from '../support/nodes.js';
-import { operations, requested, startProxy } from '../support/proxy.js';
-import { range, startServer } from '../support/server.js';
+import { stoppedNode } from '../../support/nodes.js';
+import { operations, requested, startProxy } from '../../support/proxy.js';
+import { range, startServer } from '../../support/server.js';
 
 const WHOAMI = 'GET /v1/whoami';
 const REFUSAL = {

@@ -2,13 +2,13 @@ import assert from 'node:assert/strict';
 import { afterEach, describe, it } from 'node:test';
 import { inspect } from 'node:util';
 import { ConfigError } from 'runstate-cluster-sdk';
-import { chooseProxies } from '../../dist/proxy.js';
-import { cases } from '../support/fixtures.js';
-import { basic, startForwardProxy as startProxy } from '../support/forward-proxy.js';
-import { stoppedNode, transportTo } from '../support/nodes.js';
-import { startProgram } from '../support/program.js';
-import { eventually, HANG_MS, startServer } from '../support/server.js';
-import { caFile, startFront } from '../support/tls.js';
+import { chooseProxies } from '../../../dist/config/forward-proxy.js';
+import { cases } from '../../support/fixtures.js';
+import { basic, startForwardProxy as startProxy } from '../../support/forward-proxy.js';
+import { stoppedNode, transportTo } from '../../support/nodes.js';
+import { startProgram } from '../../support/program.js';
+import { eventually, HANG_MS, startServer } from '../../support/server.js';
+import { caFile, startFront } from '../../support/tls.js';
 
 const rejection = (promise) => promise.then(assert.fail, (thrown) => thrown);
 

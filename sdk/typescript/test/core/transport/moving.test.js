@@ -1,11 +1,11 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { now } from '../../dist/runtime/clock.js';
-import { Endpoints } from '../../dist/transport/endpoints.js';
-import { startNode, transportTo } from '../support/nodes.js';
-import { json } from '../support/proxy.js';
-import { HANG_MS } from '../support/timings.js';
+import { now } from '../../../dist/core/runtime/clock.js';
+import { Endpoints } from '../../../dist/core/transport/endpoints.js';
+import { startNode, transportTo } from '../../support/nodes.js';
+import { json } from '../../support/proxy.js';
+import { HANG_MS } from '../../support/timings.js';
 
 const RENEW = { method: 'POST', path: '/v1/spaces/s/claims/k/renew', body: {} };
 const POLL = { method: 'GET', path: '/v1/spaces/s/tasks/t' };

@@ -1,12 +1,12 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Session } from '../../dist/session/session.js';
-import { Space } from '../../dist/session/space.js';
-import { OutageClock } from '../../dist/transport/outage-clock.js';
-import { startNode, stoppedNode } from '../support/nodes.js';
-import { json } from '../support/proxy.js';
-import { deferred, eventually } from '../support/server.js';
+import { Session } from '../../../dist/core/session/session.js';
+import { Space } from '../../../dist/core/session/space.js';
+import { OutageClock } from '../../../dist/core/transport/outage-clock.js';
+import { startNode, stoppedNode } from '../../support/nodes.js';
+import { json } from '../../support/proxy.js';
+import { deferred, eventually } from '../../support/server.js';
 
 const READ = { method: 'GET', path: '/scopes' };
 

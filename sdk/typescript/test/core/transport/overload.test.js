@@ -2,12 +2,12 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { now } from '../../dist/runtime/clock.js';
-import { startNode, transportTo } from '../support/nodes.js';
-import { json, nextRequest, operations } from '../support/proxy.js';
-import { eventually, range } from '../support/server.js';
-import { DEFAULTS, useTimings } from '../support/timings.js';
-import { startClient } from '../support/verbs.js';
+import { now } from '../../../dist/core/runtime/clock.js';
+import { startNode, transportTo } from '../../support/nodes.js';
+import { json, nextRequest, operations } from '../../support/proxy.js';
+import { eventually, range } from '../../support/server.js';
+import { DEFAULTS, useTimings } from '../../support/timings.js';
+import { startClient } from '../../support/verbs.js';
 
 const WRITE = { method: 'POST', path: '/v1/spaces/s/claims', body: {} };
 const BODY = { error: { code: 'SERVICE_RATE_LIMITED', message: 'overloaded' } };

@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { RetryPlan } from '../../dist/transport/retry-plan.js';
-import { cases } from '../support/fixtures.js';
+import { RetryPlan } from '../../../dist/core/transport/retry-plan.js';
+import { cases } from '../../support/fixtures.js';
 
 function planOf({ busyForMs = Infinity, ...request }) {
   const defaults = { firstAttemptMs: 2500, longestAttemptMs: 10_000, longPollMs: 0, retries: Infinity };

@@ -1,10 +1,10 @@
 import assert from 'node:assert/strict';
 import { getEventListeners } from 'node:events';
 import { describe, it } from 'node:test';
-import { sleep, startTimer } from '../../dist/runtime/clock.js';
-import { SingleFlightCache } from '../../dist/runtime/single-flight.js';
-import { startProgram } from '../support/program.js';
-import { deferred, HANG_MS } from '../support/server.js';
+import { sleep, startTimer } from '../../../dist/core/runtime/clock.js';
+import { SingleFlightCache } from '../../../dist/core/runtime/single-flight.js';
+import { startProgram } from '../../support/program.js';
+import { deferred, HANG_MS } from '../../support/server.js';
 
 describe('timers', () => {
   it('wait for 30 days, which is more than setTimeout can', (t) => {
@@ -36,9 +36,9 @@ describe('a signal', () => {
 
 describe('a cached lookup', { concurrency: true }, () => {
   const IMPORTS = `
-    import { sleep } from './dist/runtime/clock.js';
-    import { detach } from './dist/runtime/detached.js';
-    import { SingleFlightCache } from './dist/runtime/single-flight.js';
+    import { sleep } from './dist/core/runtime/clock.js';
+    import { detach } from './dist/core/runtime/detached.js';
+    import { SingleFlightCache } from './dist/core/runtime/single-flight.js';
     const cache = new SingleFlightCache();`;
 
   it('is shared, survives the abort of one caller, and is retried after a failure', async () => {

@@ -2,10 +2,10 @@ import assert from 'node:assert/strict';
 import { writeFileSync } from 'node:fs';
 import { describe, it } from 'node:test';
 import tls from 'node:tls';
-import { startProgram } from '../support/program.js';
-import { eventually, HANG_MS, startServer } from '../support/server.js';
-import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
-import { caFile, startFront } from '../support/tls.js';
+import { startProgram } from '../../support/program.js';
+import { eventually, HANG_MS, startServer } from '../../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../../support/timings.js';
+import { caFile, startFront } from '../../support/tls.js';
 
 describe('TLS', { concurrency: true }, () => {
   it('trusts caFile for requests and renewals', async (t) => {

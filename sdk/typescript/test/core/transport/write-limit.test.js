@@ -2,12 +2,12 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { now, sleep } from '../../dist/runtime/clock.js';
-import { newWorkKind, WriteLimit, WRITES_MAX } from '../../dist/transport/write-limit.js';
-import { cases } from '../support/fixtures.js';
-import { startNode, transportTo } from '../support/nodes.js';
-import { json, operations } from '../support/proxy.js';
-import { eventually, range } from '../support/server.js';
+import { now, sleep } from '../../../dist/core/runtime/clock.js';
+import { newWorkKind, WriteLimit, WRITES_MAX } from '../../../dist/core/transport/write-limit.js';
+import { cases } from '../../support/fixtures.js';
+import { startNode, transportTo } from '../../support/nodes.js';
+import { json, operations } from '../../support/proxy.js';
+import { eventually, range } from '../../support/server.js';
 
 const write = (path) => ({ method: 'POST', path: `/v1/spaces/s${path}`, body: {} });
 

@@ -4,10 +4,10 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { inspect } from 'node:util';
 import { agent, ConfigError, context, receive, step, TaskFailedError } from 'runstate-cluster-sdk';
-import { definitionOf } from '../../dist/verbs/queues/queue.js';
-import { connect, REPLY, REQUEST } from '../durable/models.js';
-import { test } from '../durable/scene.js';
-import { start } from '../queues/helpers.js';
+import { definitionOf } from '../../../dist/queues/queue.js';
+import { connect, REPLY, REQUEST } from '../models.js';
+import { test } from '../scene.js';
+import { start } from '../../queues/helpers.js';
 
 describe('an agent', { concurrency: true }, () => {
   it('has defaults that its options replace', () => {

@@ -3,10 +3,10 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { context, NonRetryableError, receive, RetryLater } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/state/routines.js';
-import { paused, result, serve, subAgents } from '../durable/agents.js';
-import { test } from '../durable/scene.js';
-import { json } from '../support/proxy.js';
+import { routines } from '../../../dist/durable/state/routines.js';
+import { paused, result, serve, subAgents } from '../agents.js';
+import { test } from '../scene.js';
+import { json } from '../../support/proxy.js';
 
 const LONG = 'x'.repeat(1000);
 

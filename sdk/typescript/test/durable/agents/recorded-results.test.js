@@ -4,10 +4,10 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, NonRetryableError, receive, step } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/state/routines.js';
-import { subAgents } from '../durable/agents.js';
-import { STUCK, test } from '../durable/scene.js';
-import { eventually } from '../support/server.js';
+import { routines } from '../../../dist/durable/state/routines.js';
+import { subAgents } from '../agents.js';
+import { STUCK, test } from '../scene.js';
+import { eventually } from '../../support/server.js';
 
 const APPROVED = { approve: true };
 

@@ -3,9 +3,9 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { RetryLater } from 'runstate-cluster-sdk';
-import { AttemptEnd } from '../../dist/operations/durable/state/attempt-end.js';
-import { Restart } from '../../dist/operations/durable/state/restarts.js';
-import { cases } from '../support/fixtures.js';
+import { AttemptEnd } from '../../../dist/durable/state/attempt-end.js';
+import { Restart } from '../../../dist/durable/state/restarts.js';
+import { cases } from '../../support/fixtures.js';
 
 const NOW = 100_000;
 const REPORT = {

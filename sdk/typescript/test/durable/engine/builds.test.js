@@ -2,9 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { ask, NonRetryableError, step } from 'runstate-cluster-sdk';
-import { definedSteps } from '../../dist/operations/durable/state/step-names.js';
-import { eventually } from '../support/server.js';
-import { test } from './scene.js';
+import { definedSteps } from '../../../dist/durable/state/step-names.js';
+import { eventually } from '../../support/server.js';
+import { test } from '../scene.js';
 
 /** Deploys a build of a refund, with a client of its own. */
 function deploy(scene, build, edit, options) {

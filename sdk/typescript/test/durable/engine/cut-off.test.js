@@ -3,9 +3,9 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { receive } from 'runstate-cluster-sdk';
-import { deferred } from '../support/server.js';
-import { paused, serve, subAgents, warned } from './agents.js';
-import { test } from './scene.js';
+import { deferred } from '../../support/server.js';
+import { paused, serve, subAgents, warned } from '../agents.js';
+import { test } from '../scene.js';
 
 describe('a pause', { concurrency: true }, () => {
   test('reports a branch that comes back from plain work too late, also with pauseAfter', async (scene) => {

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { jobVersion, NonRetryableError, receive, RetryLater, step } from 'runstate-cluster-sdk';
-import { test } from './scene.js';
+import { test } from '../scene.js';
 
 /** Returns a handler that catches its tool's error, as frameworks do. Each run of the tool takes one of `errors`. */
 function support(scene, errors, topics = ['ok']) {

@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { context, NonRetryableError, RetryLater, step, testing } from 'runstate-cluster-sdk';
-import { eventually } from '../support/server.js';
-import { test } from './scene.js';
+import { eventually } from '../../support/server.js';
+import { test } from '../scene.js';
 
 class CardError extends Error {
   name = 'CardError';

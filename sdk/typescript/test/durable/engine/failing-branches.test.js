@@ -4,8 +4,8 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ask, context, receive, step } from 'runstate-cluster-sdk';
-import { deferred, eventually } from '../support/server.js';
-import { STUCK, test } from './scene.js';
+import { deferred, eventually } from '../../support/server.js';
+import { STUCK, test } from '../scene.js';
 
 describe('an ended try', { concurrency: true }, () => {
   test('does not run beside the next one', async (scene) => {

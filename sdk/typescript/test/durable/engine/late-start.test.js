@@ -4,8 +4,8 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { test } from 'node:test';
 import { context, step } from 'runstate-cluster-sdk';
-import { start } from '../queues/helpers.js';
-import { eventually } from '../support/server.js';
+import { start } from '../../queues/helpers.js';
+import { eventually } from '../../support/server.js';
 
 test('a step does not start after its attempt has timed out', async (t) => {
   const { proxy, client } = await (await start(t)).proxied();

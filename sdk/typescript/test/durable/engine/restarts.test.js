@@ -3,10 +3,10 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { context, NonRetryableError, RetryLater, step, TimeoutError } from 'runstate-cluster-sdk';
-import { Restart } from '../../dist/operations/durable/state/restarts.js';
-import { eventually } from '../support/server.js';
-import { subAgents } from './agents.js';
-import { test } from './scene.js';
+import { Restart } from '../../../dist/durable/state/restarts.js';
+import { eventually } from '../../support/server.js';
+import { subAgents } from '../agents.js';
+import { test } from '../scene.js';
 
 const look = (job) =>
   job.result({ timeout: 0.05 }).catch((error) => (error instanceof TimeoutError ? null : Promise.reject(error)));

@@ -5,10 +5,10 @@ import { randomBytes } from 'node:crypto';
 import { describe, it } from 'node:test';
 import { deflateSync } from 'node:zlib';
 import { receive, receiveAny, RetryLater, ScopeCancelledError, step } from 'runstate-cluster-sdk';
-import { readContents } from '../../dist/operations/durable/history/content.js';
-import { start } from '../queues/helpers.js';
-import { cases } from '../support/fixtures.js';
-import { HttpError, test } from './scene.js';
+import { readContents } from '../../../dist/durable/history/content.js';
+import { start } from '../../queues/helpers.js';
+import { cases } from '../../support/fixtures.js';
+import { HttpError, test } from '../scene.js';
 
 const lookup = step(
   ({ order }) => {

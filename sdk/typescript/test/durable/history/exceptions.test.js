@@ -1,8 +1,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import * as runstate from 'runstate-cluster-sdk';
-import { rebuild } from '../../dist/operations/durable/history/exceptions.js';
-import { cases } from '../support/fixtures.js';
+import { rebuild } from '../../../dist/durable/history/exceptions.js';
+import { cases } from '../../support/fixtures.js';
 
 describe('an error that the Python SDK has recorded keeps its message and a class of the SDK', () => {
   for (const { name, recorded, class: kind, message, fields } of cases('failures', 'fromPython')) {

@@ -4,9 +4,9 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setImmediate } from 'node:timers/promises';
 import { context, Meter, receive, RetryLater, step, use } from 'runstate-cluster-sdk';
-import { Space } from '../../dist/session/space.js';
-import { HANG_SECONDS } from '../support/server.js';
-import { test } from './scene.js';
+import { Space } from '../../../dist/core/session/space.js';
+import { HANG_SECONDS } from '../../support/server.js';
+import { test } from '../scene.js';
 
 const PLACES = { handler: (program) => program, step: (program) => step(program, { name: 'program' }) };
 

@@ -2,15 +2,15 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { replayedHeaders, secretsOf } from '../../dist/llm/recorded-form.js';
-import { EarlierRequests, identify } from '../../dist/llm/request-identity.js';
-import { withoutStaleThinking } from '../../dist/llm/thinking.js';
-import * as exceptions from '../../dist/operations/durable/history/exceptions.js';
-import { backOff } from '../../dist/operations/durable/state/identity.js';
-import { History, Replay } from '../../dist/operations/durable/history/rules.js';
-import { stepKey } from '../../dist/operations/durable/state/step-keys.js';
-import { decode } from '../../dist/operations/durable/history/store.js';
-import { cases } from '../support/fixtures.js';
+import { replayedHeaders, secretsOf } from '../../../dist/llm/adapters/recording/recorded-form.js';
+import { EarlierRequests, identify } from '../../../dist/llm/adapters/recording/request-identity.js';
+import { withoutStaleThinking } from '../../../dist/llm/adapters/recording/thinking.js';
+import * as exceptions from '../../../dist/durable/history/exceptions.js';
+import { backOff } from '../../../dist/durable/state/identity.js';
+import { History, Replay } from '../../../dist/durable/history/rules.js';
+import { stepKey } from '../../../dist/durable/state/step-keys.js';
+import { decode } from '../../../dist/durable/history/store.js';
+import { cases } from '../../support/fixtures.js';
 
 const number = (record) => record?.number ?? null;
 

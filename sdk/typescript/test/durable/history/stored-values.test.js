@@ -2,10 +2,10 @@
 
 import assert from 'node:assert/strict';
 import { ask, receive, receiveAny, step } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/state/routines.js';
-import { LARGE, MemoryStore } from '../support/memory-store.js';
-import { eventually } from '../support/server.js';
-import { STUCK, test } from './scene.js';
+import { routines } from '../../../dist/durable/state/routines.js';
+import { LARGE, MemoryStore } from '../../support/memory-store.js';
+import { eventually } from '../../support/server.js';
+import { STUCK, test } from '../scene.js';
 
 const DIGEST = { sha256: 'ab'.repeat(32), bytes: 100_000 };
 

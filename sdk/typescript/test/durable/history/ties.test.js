@@ -3,9 +3,9 @@
 import assert from 'node:assert/strict';
 import { it } from 'node:test';
 import { RetryLater, step } from 'runstate-cluster-sdk';
-import { History, Replay } from '../../dist/operations/durable/history/rules.js';
-import { cases } from '../support/fixtures.js';
-import { test } from './scene.js';
+import { History, Replay } from '../../../dist/durable/history/rules.js';
+import { cases } from '../../support/fixtures.js';
+import { test } from '../scene.js';
 
 for (const { name, starts, calls } of cases('ties', 'replays')) {
   it(name, () => {

@@ -4,15 +4,15 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { deflateSync } from 'node:zlib';
 import { context, receive, RetryLater, step } from 'runstate-cluster-sdk';
-import { FORMAT } from '../../dist/operations/durable/history/rules.js';
-import { decode } from '../../dist/operations/durable/history/store.js';
-import { upcast } from '../../dist/operations/durable/history/upcast.js';
-import { routines } from '../../dist/operations/durable/state/routines.js';
-import { cases } from '../support/fixtures.js';
-import { json } from '../support/proxy.js';
-import { eventually } from '../support/server.js';
-import { paused, result, serve, subAgents } from './agents.js';
-import { STUCK, test } from './scene.js';
+import { FORMAT } from '../../../dist/durable/history/rules.js';
+import { decode } from '../../../dist/durable/history/store.js';
+import { upcast } from '../../../dist/durable/history/upcast.js';
+import { routines } from '../../../dist/durable/state/routines.js';
+import { cases } from '../../support/fixtures.js';
+import { json } from '../../support/proxy.js';
+import { eventually } from '../../support/server.js';
+import { paused, result, serve, subAgents } from '../agents.js';
+import { STUCK, test } from '../scene.js';
 
 describe('the upcaster', () => {
   for (const { name, records, imported, bodies, origin } of cases('upcast', 'histories')) {

@@ -4,8 +4,8 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { receive, RetryLater, step } from 'runstate-cluster-sdk';
-import { eventually } from '../support/server.js';
-import { test } from './scene.js';
+import { eventually } from '../../support/server.js';
+import { test } from '../scene.js';
 
 /** Returns a tool that swallows the refusal of a spent budget. */
 function searchTool({ rs, effects }) {

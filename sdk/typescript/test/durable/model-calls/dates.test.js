@@ -3,9 +3,9 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { jobStartedAt, receive, step } from 'runstate-cluster-sdk';
-import { spellings } from '../../dist/operations/durable/warnings/dates.js';
-import { cases } from '../support/fixtures.js';
-import { test } from './scene.js';
+import { spellings } from '../../../dist/durable/warnings/dates.js';
+import { cases } from '../../support/fixtures.js';
+import { test } from '../scene.js';
 
 // With tomorrow's date, the tests also pass across midnight.
 const TODAY = [0, 86_400_000].map((ms) => new Date(Date.now() + ms).toDateString()).join(' or ');

@@ -3,12 +3,12 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter, receive, step } from 'runstate-cluster-sdk';
-import { hashArguments } from '../../dist/keys.js';
-import { identify } from '../../dist/llm/request-identity.js';
-import { Replay } from '../../dist/operations/durable/history/rules.js';
-import { cases } from '../support/fixtures.js';
-import { HANG_SECONDS } from '../support/server.js';
-import { test } from './scene.js';
+import { hashArguments } from '../../../dist/core/identity/keys.js';
+import { identify } from '../../../dist/llm/adapters/recording/request-identity.js';
+import { Replay } from '../../../dist/durable/history/rules.js';
+import { cases } from '../../support/fixtures.js';
+import { HANG_SECONDS } from '../../support/server.js';
+import { test } from '../scene.js';
 
 const USAGE = { prompt_tokens: 5, completion_tokens: 5 };
 

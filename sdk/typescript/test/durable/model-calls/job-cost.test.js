@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { context } from 'runstate-cluster-sdk';
-import { connect, REPLY, REQUEST } from './models.js';
-import { test } from './scene.js';
+import { connect, REPLY, REQUEST } from '../models.js';
+import { test } from '../scene.js';
 
 test('the steps of a job add up to its cost, with the replies that it could not use', async (scene) => {
   const post = connect(scene, () => Response.json(REPLY), { budget: '5' });

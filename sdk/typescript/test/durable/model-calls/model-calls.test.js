@@ -7,15 +7,15 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import OpenAI from 'openai';
 import { context, Meter, receive, refusalOf, RetryLater, step } from 'runstate-cluster-sdk';
-import { Store } from '../../dist/operations/durable/history/store.js';
-import { Background } from '../../dist/runtime/background.js';
-import { holdTimers } from '../support/clocks.js';
-import { cases } from '../support/fixtures.js';
-import { frame } from '../support/providers.js';
-import { aborted, deferred, HANG_MS } from '../support/server.js';
-import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
-import { connect, EVENTS, REPLY, REQUEST, sse, states, STREAMED, streamOf, URL } from './models.js';
-import { test } from './scene.js';
+import { Store } from '../../../dist/durable/history/store.js';
+import { Background } from '../../../dist/core/runtime/background.js';
+import { holdTimers } from '../../support/clocks.js';
+import { cases } from '../../support/fixtures.js';
+import { frame } from '../../support/providers.js';
+import { aborted, deferred, HANG_MS } from '../../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../../support/timings.js';
+import { connect, EVENTS, REPLY, REQUEST, sse, states, STREAMED, streamOf, URL } from '../models.js';
+import { test } from '../scene.js';
 
 const spent = async (rs) => {
   const budget = rs.scope(await rs.runId()).budget('openai');

@@ -3,11 +3,11 @@
 import assert from 'node:assert/strict';
 import { after, before, describe, mock } from 'node:test';
 import { receive, RetryLater, StoppedError, TimeoutError, use } from 'runstate-cluster-sdk';
-import { Origin } from '../../dist/operations/durable/history/upcast.js';
-import { definitionOf } from '../../dist/verbs/queues/queue.js';
-import { deferred, eventually, HANG_SECONDS } from '../support/server.js';
-import { useTimings } from '../support/timings.js';
-import { test } from './scene.js';
+import { Origin } from '../../../dist/durable/history/upcast.js';
+import { definitionOf } from '../../../dist/queues/queue.js';
+import { deferred, eventually, HANG_SECONDS } from '../../support/server.js';
+import { useTimings } from '../../support/timings.js';
+import { test } from '../scene.js';
 
 const result = ({ job }) => job.result({ timeout: HANG_SECONDS });
 

@@ -3,9 +3,9 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { context, receive, step, TimeoutError } from 'runstate-cluster-sdk';
-import { deferred, eventually, HANG_SECONDS } from '../support/server.js';
-import { useTimings } from '../support/timings.js';
-import { test } from './scene.js';
+import { deferred, eventually, HANG_SECONDS } from '../../support/server.js';
+import { useTimings } from '../../support/timings.js';
+import { test } from '../scene.js';
 
 const reaches = (job, state) => eventually(async () => (await job.status()).state === state);
 const result = ({ job }) => job.result({ timeout: HANG_SECONDS });

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { NotFoundError, receive, use } from 'runstate-cluster-sdk';
-import { test } from './scene.js';
+import { test } from '../scene.js';
 
 /** Runs a job of the customer acme, and returns a function that reads its result as any customer. */
 async function finishedJob({ rs, serve }) {

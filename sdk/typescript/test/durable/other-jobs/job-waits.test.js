@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { it } from 'node:test';
-import { block, withJobWait } from '../../dist/operations/durable/other-jobs/job-waits.js';
+import { block, withJobWait } from '../../../dist/durable/other-jobs/job-waits.js';
 
 it('returns nothing from a poll that ends just as the pause begins', async () => {
   const wait = { released: new AbortController() };

@@ -2,9 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { receive, testing, use } from 'runstate-cluster-sdk';
-import { forever } from '../queues/helpers.js';
-import { eventually } from '../support/server.js';
-import { test } from './scene.js';
+import { forever } from '../../queues/helpers.js';
+import { eventually } from '../../support/server.js';
+import { test } from '../scene.js';
 
 /** Offers a message for each key, whose text is that key. */
 async function offer(job, ...keys) {

@@ -3,10 +3,10 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, NotFoundError, receive, step, TaskFailedError } from 'runstate-cluster-sdk';
-import { openHistory } from '../../dist/operations/durable/state/identity.js';
-import { History } from '../../dist/operations/durable/history/rules.js';
-import { json } from '../support/proxy.js';
-import { test } from './scene.js';
+import { openHistory } from '../../../dist/durable/state/identity.js';
+import { History } from '../../../dist/durable/history/rules.js';
+import { json } from '../../support/proxy.js';
+import { test } from '../scene.js';
 
 const NOTES = { id: 2n ** 63n };
 

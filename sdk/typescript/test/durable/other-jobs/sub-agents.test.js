@@ -13,11 +13,11 @@ import {
   step,
   TimeoutError,
 } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/state/routines.js';
-import { GatherGroup } from '../../dist/verbs/queues/gather-group.js';
-import { deferred, eventually, HANG_SECONDS } from '../support/server.js';
-import { paused, reaches, result, serve, subAgents, warned } from './agents.js';
-import { STUCK, test } from './scene.js';
+import { routines } from '../../../dist/durable/state/routines.js';
+import { GatherGroup } from '../../../dist/queues/gather/gather-group.js';
+import { deferred, eventually, HANG_SECONDS } from '../../support/server.js';
+import { paused, reaches, result, serve, subAgents, warned } from '../agents.js';
+import { STUCK, test } from '../scene.js';
 
 const LIMITS = {
   'a timeout': async ({ queue }) => (await queue.send('slow')).result({ timeout: 0.05 }).catch(() => 'fast'),

@@ -5,7 +5,7 @@
  * only cycles that have no suspected wait, and describes the others.
  */
 
-import { DeadlockError, LeaseLostError } from '../../errors.js';
+import { DeadlockError, LeaseLostError } from '../../../errors.js';
 import type { Lease } from '../../leases/lease.js';
 import type { Awaiting } from '../../runtime/awaiters.js';
 import { now, sleep } from '../../runtime/clock.js';
@@ -13,7 +13,7 @@ import { detach } from '../../runtime/detached.js';
 import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
-import type { JobContext } from '../job-context.js';
+import type { JobContext } from '../../work/job-context.js';
 
 /** How long a wait must last to count as stuck. Until then, it may be in a race with a timer. */
 export const STUCK_MS = 10_000;

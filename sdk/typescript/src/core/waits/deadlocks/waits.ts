@@ -1,6 +1,6 @@
 /** Tracks which leases the current async context holds, and which waits block them. */
 
-import { DeadlockError, TimeoutError } from '../../errors.js';
+import { DeadlockError, TimeoutError } from '../../../errors.js';
 import { underLease } from '../../leases/grace.js';
 import type { Lease } from '../../leases/lease.js';
 import { awaiters, inFrame } from '../../runtime/awaiters.js';
@@ -8,7 +8,7 @@ import { callStorage } from '../../runtime/call-state.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { LinkedController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
-import { currentJob } from '../job-context.js';
+import { currentJob } from '../../work/job-context.js';
 import type { Wait } from '../long-poll.js';
 import { Holder, type LongWait, STUCK_MS, type WaitTarget } from './reports.js';
 

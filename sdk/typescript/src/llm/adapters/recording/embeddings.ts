@@ -1,13 +1,13 @@
 /** Sends or replays a request for embeddings inside a step of a durable job. */
 
-import { traceModelCall } from '../operations/consuming/tracing.js';
-import { keepingBusy, outsideHistory, type Routine } from '../operations/durable/state/routines.js';
-import { HANDLER } from '../operations/durable/history/rules.js';
-import { refuseInCheck } from '../runtime/checking.js';
-import { withBody } from './bodies.js';
+import { refuseInCheck } from '../../../core/runtime/checking.js';
+import { traceModelCall } from '../../../core/work/tracing.js';
+import { HANDLER } from '../../../durable/history/rules.js';
+import { keepingBusy, outsideHistory, type Routine } from '../../../durable/state/routines.js';
+import type { Api } from '../../usage.js';
+import { withBody } from '../bodies.js';
 import { recordedHeaders, withAge } from './recorded-form.js';
 import type { Identity } from './request-identity.js';
-import type { Api } from './usage.js';
 
 /** Returns whether a call is for embeddings in a step, unless the history has it as a model call, as those of SDK 0.2.0 do. */
 export function isStepEmbedding({ number, replay }: Routine, api: Api, { request }: Identity): boolean {

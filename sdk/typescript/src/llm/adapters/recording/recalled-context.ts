@@ -1,10 +1,10 @@
 /** Finds the size of a response that a resumed job continues, if only its history has that response. */
 
-import type { Routine } from '../operations/durable/state/routines.js';
-import { type Json, textAt } from './formats/fields.js';
-import { readerFor } from './readers.js';
-import { contextTokens, rememberContext } from './stored-context.js';
-import { type Api, totalCounts } from './usage.js';
+import type { Routine } from '../../../durable/state/routines.js';
+import { type Json, textAt } from '../../formats/fields.js';
+import { readerFor } from '../../readers.js';
+import { contextTokens, rememberContext } from '../../stored-context.js';
+import { type Api, totalCounts } from '../../usage.js';
 
 /** Reads the recorded response that a request names. A replay does not, because it continues few of them. */
 export function recallContext(routine: Routine, api: Api, body: Json): void {

@@ -1,7 +1,7 @@
 /** What a history stores of a response or an error besides its content: everything but the caller's credentials. */
 
-import { redact } from '../runtime/log.js';
-import { retryAfter } from './formats/rate-limits.js';
+import { redact } from '../../../core/runtime/log.js';
+import { retryAfter } from '../../formats/rate-limits.js';
 
 const RETRIED_SECONDS_MAX = 120; // a client may give up on a longer delay
 

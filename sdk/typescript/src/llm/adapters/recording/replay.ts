@@ -8,37 +8,37 @@
  * stream's record says how much of it could be `readEarly`, and a replay returns that part without waiting for its turn.
  */
 
-import { refusalOf } from '../codes.js';
-import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
-import { Restart } from '../operations/durable/state/restarts.js';
-import { traceModelCall } from '../operations/consuming/tracing.js';
-import type { StoredSummary } from '../operations/durable/history/content.js';
-import { describe, type Description, rebuild } from '../operations/durable/history/exceptions.js';
-import { live } from '../operations/durable/engine/gate.js';
-import { regions } from '../operations/durable/state/regions.js';
-import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../operations/durable/state/routines.js';
-import { type Body, type RequestMatch } from '../operations/durable/history/rules.js';
-import { endsAttempt } from '../operations/durable/tries.js';
-import { play } from '../operations/durable/engine/turns.js';
-import { explainTools } from '../operations/durable/warnings/tools.js';
-import { unstreamed } from '../operations/streams/choices.js';
-import { now } from '../runtime/clock.js';
-import { redact } from '../runtime/log.js';
-import { LinkedController, onAbort } from '../runtime/signals.js';
-import { withBody } from './bodies.js';
-import { exactObject, type Json, textAt } from './formats/fields.js';
-import { Summary } from './formats/summaries.js';
-import type { Reader } from './readers.js';
+import { refusalOf } from '../../../codes.js';
+import { now } from '../../../core/runtime/clock.js';
+import { redact } from '../../../core/runtime/log.js';
+import { LinkedController, onAbort } from '../../../core/runtime/signals.js';
+import { regions } from '../../../core/work/regions.js';
+import { traceModelCall } from '../../../core/work/tracing.js';
+import { live } from '../../../durable/engine/gate.js';
+import { play } from '../../../durable/engine/turns.js';
+import type { StoredSummary } from '../../../durable/history/content.js';
+import { describe, type Description, rebuild } from '../../../durable/history/exceptions.js';
+import { type Body, type RequestMatch } from '../../../durable/history/rules.js';
+import { Restart } from '../../../durable/state/restarts.js';
+import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../../../durable/state/routines.js';
+import { endsAttempt } from '../../../durable/tries.js';
+import { explainTools } from '../../../durable/warnings/tools.js';
+import { LeaseLostError, type RunstateError, StoppedError } from '../../../errors.js';
+import { unstreamed } from '../../../streams/choices.js';
+import type { Ticket } from '../../accounts/ticket.js';
+import { exactObject, type Json, textAt } from '../../formats/fields.js';
+import { Summary } from '../../formats/summaries.js';
+import type { Reader } from '../../readers.js';
+import { refuse } from '../../refusals.js';
+import { isSigned } from '../../requests.js';
+import type { Api } from '../../usage.js';
+import { withBody } from '../bodies.js';
 import { recallContext } from './recalled-context.js';
 import { recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
-import { refuse } from './refusals.js';
 import type { Identity } from './request-identity.js';
-import { isSigned } from './requests.js';
 import { Room } from './room.js';
 import { StreamedCall } from './streamed-call.js';
 import { type Changes, withoutStaleThinking } from './thinking.js';
-import type { Ticket } from './ticket.js';
-import type { Api } from './usage.js';
 
 const CLOSED =
   'the handler closed this stream before its end, so a replay cannot read any further. If it closes streams for a ' +

@@ -1,12 +1,12 @@
 /** What a history stores of a model request. The hashes are a format: add one rather than change one. */
 
-import { canonicalJson } from '../keys.js';
-import { ALL_MESSAGES } from '../operations/durable/warnings/divergence.js';
-import { type Json, objectsAt, textAt } from './formats/fields.js';
-import { FORMATS } from './formats/index.js';
-import { canonicalPieces, KnownItems } from './formats/items.js';
+import { canonicalJson } from '../../../core/identity/keys.js';
+import { ALL_MESSAGES } from '../../../durable/warnings/divergence.js';
+import { type Json, objectsAt, textAt } from '../../formats/fields.js';
+import { FORMATS } from '../../formats/index.js';
+import { canonicalPieces, KnownItems } from '../../formats/items.js';
+import type { Api } from '../../usage.js';
 import { prefixHasher } from './prefix-hasher.js';
-import type { Api } from './usage.js';
 
 const MESSAGES_AT_EACH_END = 3; // which a divergence can name
 

@@ -5,12 +5,12 @@
  * response of its model so far, which covers images and audio too.
  */
 
-import { NonRetryableError } from '../errors.js';
-import type { HistoryRecord } from '../operations/durable/history/rules.js';
-import type { Routine } from '../operations/durable/state/routines.js';
-import { countNumbers } from './formats/embeddings.js';
-import { type Json, sum, textAt } from './formats/fields.js';
-import type { Api } from './usage.js';
+import type { HistoryRecord } from '../../../durable/history/rules.js';
+import type { Routine } from '../../../durable/state/routines.js';
+import { NonRetryableError } from '../../../errors.js';
+import { countNumbers } from '../../formats/embeddings.js';
+import { type Json, sum, textAt } from '../../formats/fields.js';
+import type { Api } from '../../usage.js';
 
 const RESPONSE_BYTES_MIN = 256 << 10; // about 100,000 tokens, or 10,000 streamed ones
 const BYTES_PER_NUMBER = 14; // in a history, which compresses its 17 digits

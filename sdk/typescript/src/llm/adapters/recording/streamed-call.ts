@@ -1,15 +1,15 @@
 /** Puts what a program has chosen of one live model call into its job's stream. */
 
-import type { Routine } from '../operations/durable/state/routines.js';
-import { type CallParts, showResults } from '../operations/streams/call-parts.js';
-import { type Choice, onlyNamedTools, showsTool } from '../operations/streams/choices.js';
-import { hashText, type JobStream } from '../operations/streams/job-streams.js';
-import type { Part } from '../operations/streams/parts.js';
-import type { Json } from './formats/fields.js';
-import { reasoningIn } from './formats/reasoning.js';
-import { Summary } from './formats/summaries.js';
-import { latestResults } from './formats/tool-results.js';
-import type { Api } from './usage.js';
+import type { Routine } from '../../../durable/state/routines.js';
+import { type CallParts, showResults } from '../../../streams/call-parts.js';
+import { type Choice, onlyNamedTools, showsTool } from '../../../streams/choices.js';
+import { hashText, type JobStream } from '../../../streams/job-streams.js';
+import type { Part } from '../../../streams/parts.js';
+import type { Json } from '../../formats/fields.js';
+import { reasoningIn } from '../../formats/reasoning.js';
+import { Summary } from '../../formats/summaries.js';
+import { latestResults } from '../../formats/tool-results.js';
+import type { Api } from '../../usage.js';
 
 /**
  * One call, from its request to its record. What is not chosen is not even looked for.

@@ -5,9 +5,9 @@
  * again with `drop_block`, which drops the blocks that no longer apply.
  */
 
-import { parse, toJson } from '../json.js';
-import { type Json, objectAt } from './formats/fields.js';
-import { isSigned } from './requests.js';
+import { parse, toJson } from '../../../core/runtime/json.js';
+import { type Json, objectAt } from '../../formats/fields.js';
+import { isSigned } from '../../requests.js';
 
 const BETA = 'thinking-binding-controls-2026-08-01';
 const REJECTION = 'bound to a different conversation';

@@ -1,0 +1,1 @@
+"""Read stack frames and tasks, to learn who holds a lease and who waits for whom."""

@@ -1,0 +1,1 @@
+"""Wait for the cluster with long polls, and end the waits that can never return."""

@@ -1,1 +1,0 @@
-"""Take pool slots and quota units."""

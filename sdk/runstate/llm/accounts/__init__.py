@@ -1,0 +1,1 @@
+"""Acquire a meter's limits for each call, and settle them."""

@@ -1,0 +1,1 @@
+"""Record the model calls of a durable job, and replay them."""

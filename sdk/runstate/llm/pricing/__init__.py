@@ -1,0 +1,1 @@
+"""Estimate the tokens of a call, and price them."""

@@ -1,0 +1,1 @@
+"""Send many jobs, and collect their results."""

@@ -1,0 +1,1 @@
+"""The handle of a job: its result, status, events, steps, stream and questions."""

@@ -1,0 +1,37 @@
+"""`once` keys name the SDK's public classes and functions as the last release did, wherever they have moved."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+import runstate
+import runstate.llm
+import runstate.testing
+from runstate._core.identity.definitions import full_name
+from tests.earlier_build import LAST_LEVEL, baseline_tree
+
+pytestmark = pytest.mark.slow
+
+PRINT_NAMES = """
+import inspect, json, runstate, runstate.llm, runstate.testing
+exports = [(module, name) for module in (runstate, runstate.llm, runstate.testing) for name in module.__all__]
+print(json.dumps([
+    [module.__name__, name, f"{value.__module__}.{value.__qualname__}"]
+    for module, name in exports
+    if inspect.isclass(value := getattr(module, name)) or inspect.isroutine(value)
+]))
+"""
+
+
+def test_public_names_are_stored_as_in_the_last_release():
+    environ = os.environ | {"PYTHONPATH": str(baseline_tree(LAST_LEVEL) / "sdk")}
+    released = json.loads(subprocess.check_output([sys.executable, "-c", PRINT_NAMES], env=environ))
+    modules = {module.__name__: module for module in (runstate, runstate.llm, runstate.testing)}
+    kept = [
+        (getattr(modules[module], name), stored) for module, name, stored in released if hasattr(modules[module], name)
+    ]
+    assert len(kept) > 100
+    assert [full_name(value) for value, _ in kept] == [stored for _, stored in kept]
