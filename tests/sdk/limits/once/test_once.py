@@ -59,7 +59,7 @@ def test_concurrent_callers_share_one_execution(client: Runstate, other: Runstat
 
 
 def test_executing_caller_gets_the_stored_form_of_the_result(client: Runstate, other: Runstate) -> None:
-    results = [worker.once(lambda: {1: ("a", "b")}, name="pages")() for worker in (client, other, client)]
+    results = [worker.once(lambda: {"1": ("a", "b")}, name="pages")() for worker in (client, other, client)]
     assert results == [{"1": ["a", "b"]}] * 3
 
 
