@@ -69,3 +69,11 @@ def test_old_messages_are_forgotten():
 @pytest.mark.parametrize(("body", "numbers"), cases("llm_conversations", "vectors"))
 def test_a_request_for_embeddings_shows_the_size_of_its_vectors(body, numbers):
     assert count_numbers(body) == numbers
+
+
+@pytest.mark.parametrize("depth", [896, 899, 2000])
+def test_tool_arguments_that_are_too_deep_for_a_hash_stay_text(depth):
+    arguments = "[" * depth + "1" + "]" * depth
+    call = {"function": {"name": "save", "arguments": arguments}}
+    identity = identify("chat", "/v1/chat/completions", {"messages": [{"role": "assistant", "tool_calls": [call]}]})
+    assert identity.conversation.said["messages"][0]["content"] == [{"tool": "save", "arguments": arguments}]

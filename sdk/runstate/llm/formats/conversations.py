@@ -8,8 +8,11 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
 from typing import Any
 
+from runstate._core.identity.keys import canonical_json
+from runstate.errors import ConfigError
 from runstate.llm.formats.base import Conversation
 from runstate.llm.formats.fields import Json, at, text_at
 from runstate.llm.formats.items import Item
@@ -71,12 +74,13 @@ def text_part(text: Any) -> list[Json]:
 
 
 def call_part(name: Any, arguments: Any) -> list[Json]:
-    """Return the part for a tool call. Arguments that are not valid JSON stay text."""
-    try:
-        parsed = _DECODER.decode(arguments) if isinstance(arguments, str) else arguments
-    except (ValueError, RecursionError):
-        parsed = arguments
-    return [{"tool": name, "arguments": parsed}]
+    """Return the part for a tool call. Arguments stay text if they are not JSON, or too deep for a hash."""
+    if isinstance(arguments, str):
+        with suppress(ValueError, RecursionError, ConfigError):
+            parts = [{"tool": name, "arguments": _DECODER.decode(arguments)}]
+            canonical_json({"messages": [{"content": parts}]})
+            return parts
+    return [{"tool": name, "arguments": arguments}]
 
 
 def _finite(text: str) -> float:

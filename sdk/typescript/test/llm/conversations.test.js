@@ -156,3 +156,12 @@ describe("a response's summary", () => {
     }
   });
 });
+
+it('keeps tool arguments that are too deep for a hash as text', () => {
+  for (const depth of [896, 899, 2000]) {
+    const text = `${'['.repeat(depth)}1${']'.repeat(depth)}`;
+    const messages = [{ role: 'assistant', tool_calls: [{ function: { name: 'save', arguments: text } }] }];
+    const parts = identify('chat', '/v1/chat/completions', { messages }).parts();
+    assert.deepEqual(parts['message 1 (assistant)'].content, [{ tool: 'save', arguments: text }]);
+  }
+});

@@ -4,6 +4,7 @@
  * Histories store hashes of these forms, so a change makes the jobs in progress diverge.
  */
 
+import { canonicalJson } from '../../core/identity/keys.js';
 import { parse } from '../../core/runtime/json.js';
 import type { Conversation } from './base.js';
 import { at, isObject, type Json, textAt } from './fields.js';
@@ -56,16 +57,15 @@ export function textPart(text: unknown): Json[] {
   return (text ?? '') === '' ? [] : [{ text }];
 }
 
-/** Returns the part for a tool call. Arguments that are not valid JSON stay text. */
+/** Returns the part for a tool call. Arguments stay text if they are not JSON, or too deep for a hash. */
 export function callPart(name: unknown, given: unknown): Json[] {
   return [{ tool: name ?? null, arguments: typeof given === 'string' ? parseArguments(given) : (given ?? null) }];
 }
 
 function parseArguments(text: string): unknown {
   try {
-    let finite = true; // canonical JSON has no infinity
-    JSON.parse(text, (_, value: unknown) => (finite &&= typeof value !== 'number' || Number.isFinite(value)));
-    return finite ? parse(text) : text;
+    canonicalJson({ messages: [{ content: [{ arguments: JSON.parse(text) as unknown }] }] }); // also refuses infinity
+    return parse(text);
   } catch {
     return text;
   }
