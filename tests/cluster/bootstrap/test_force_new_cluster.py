@@ -111,7 +111,8 @@ def is_the_last_copy(node: Node, made: ReplicaSummary, first_index: int) -> None
     (operation,) = last.operations
     now_ms = json.loads(decode_operation(operation).arguments)["nowMs"]
     assert operation == recover_operation(made.cluster_id, ME, OWNER.incarnation, now_ms)
-    assert generation_floor(machine.store) == now_ms // 1000 * GENERATIONS_PER_SECOND
+    assert generation_floor(machine.store) >= now_ms // 1000 * GENERATIONS_PER_SECOND
+    assert generation_floor(machine.store) > generation_floor(before.store)  # whose recovery had a random time
     assert (last.lease_now_ms, last.wall_now_ms) == (before.lease_now_ms, before.wall_now_ms)
     before.apply(61, last)
     assert machine.store.dump() == before.store.dump()
