@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 REMEMBER = "import runstate, sys; print(runstate.once(lambda: sys.argv[1], name='first')())"
 
 LIKE_WINDOWS = """
-import asyncio, os, signal, sys, time, aiohttp
+import asyncio, os, signal, sys, time, zoneinfo, aiohttp
 sys.platform = "win32"
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios", "tty", "uvloop", "pwd", "grp"]))
 del os.fork, os.register_at_fork, signal.SIGHUP, signal.SIGKILL, time.clock_gettime, time.CLOCK_BOOTTIME
