@@ -77,7 +77,7 @@ def call_part(name: Any, arguments: Any) -> list[Json]:
     """Return the part for a tool call. Arguments stay text if they are not JSON, or too deep for a hash."""
     if isinstance(arguments, str):
         with suppress(ValueError, RecursionError, ConfigError):
-            parts = [{"tool": name, "arguments": _DECODER.decode(arguments)}]
+            parts: list[Json] = [{"tool": name, "arguments": _DECODER.decode(arguments)}]
             canonical_json({"messages": [{"content": parts}]})
             return parts
     return [{"tool": name, "arguments": arguments}]
