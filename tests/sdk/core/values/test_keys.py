@@ -66,9 +66,7 @@ def random_value(rng: random.Random, depth: int = 0) -> Any:
 def test_values_are_written_as_the_released_client_writes_them() -> None:
     rng = random.Random(1)
     values = VALUES + [random_value(rng) for _ in range(1500)]
-    theirs = answers(
-        "0.3.0", [("runstate._core.identity.keys", "canonical_json", [value]) for value in values if value != [object]]
-    )
+    theirs = answers("0.3.0", [("runstate.keys", "canonical_json", [value]) for value in values if value != [object]])
     values = [value for value in values if value != [object]]
     for value, said in zip(values, theirs, strict=True):
         assert ours(canonical_json, [value]) == said, repr(value)
@@ -97,7 +95,7 @@ def nearly_plain(rng: random.Random, depth: int = 0) -> Any:
 
 @pytest.mark.slow
 def test_plain_data_is_written_as_the_previous_release_wrote_it() -> None:
-    previous = runpy.run_path(str(baseline_tree(4) / "sdk/runstate/_core/identity/keys.py"))["canonical_json"]
+    previous = runpy.run_path(str(baseline_tree(4) / "sdk/runstate/keys.py"))["canonical_json"]
     rng = random.Random(2)
     values = [nearly_plain(rng) for _ in range(20_000)]
     values += [reduce(lambda inner, _: [inner], range(levels), 0.5) for levels in (15, 16, 17, 899, 900, 901)]
@@ -111,7 +109,7 @@ def test_numbers_are_formatted_like_the_released_client() -> None:
     floats = [struct.unpack("<d", rng.randbytes(8))[0] for _ in range(3000)]
     floats += [float(f"{rng.randrange(1, 10 ** rng.randrange(1, 17))}e{rng.randrange(-30, 30)}") for _ in range(3000)]
     floats = [number for number in floats if number == number and abs(number) != float("inf")]
-    theirs = answers("0.3.0", [("runstate._core.identity.keys", "js_number", [number]) for number in floats])
+    theirs = answers("0.3.0", [("runstate.keys", "js_number", [number]) for number in floats])
     for number, said in zip(floats, theirs, strict=True):
         assert ours(js_number, [number]) == said, number
         assert float(js_number(number)) == number
@@ -126,7 +124,7 @@ def test_work_keys_match_the_released_client() -> None:
         ["recherche é", [{"ü": [1.0, 2, None]}, "\ud83d\ude00"], None, {"b": 1, "a": 2.5e-7}],
         ["f", []],
     ]
-    theirs = answers("0.3.0", [("runstate._core.identity.keys", "work_key", call) for call in calls])
+    theirs = answers("0.3.0", [("runstate.keys", "work_key", call) for call in calls])
     assert [ours(work_key, call) for call in calls] == theirs
     assert work_key("f", [1], lambda x: f"no {x}") == "f:no 1"
 

@@ -38,13 +38,13 @@ AMOUNTS: list[Any] = [
 
 
 def compare(module_function: str, function: Any, calls: list[list[Any]]) -> None:
-    theirs = answers("0.3.0", [("runstate.config.units", module_function, call) for call in calls])
+    theirs = answers("0.3.0", [("runstate.units", module_function, call) for call in calls])
     for call, said in zip(calls, theirs, strict=True):
         assert ours(function, call) == said, call
 
 
 def compare_accepted(module_function: str, function: Any, values: list[Any]) -> None:
-    theirs = answers("0.3.0", [("runstate.config.units", module_function, [value]) for value in values])
+    theirs = answers("0.3.0", [("runstate.units", module_function, [value]) for value in values])
     refused = ours(function, [None])
     accepted = [(value, said) for value, said in zip(values, theirs, strict=True) if said != refused]
     assert len(accepted) > 10
