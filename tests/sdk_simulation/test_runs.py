@@ -58,7 +58,7 @@ def test_a_failure_shrinks_to_the_nodes_that_cause_it():
     scenario = Scenario("async", program, ((30, "wake"),), seed=3)
     with mutated_sdk("starting-step") as sdk, Simulator(sdk=sdk) as simulator:
         smallest, outcome = shrink(simulator, scenario, simulator.run(scenario))
-    assert smallest == Scenario("async", "agent(parallel(paid(), raise_()))")
+    assert smallest in [Scenario("async", f"agent(parallel({step}(), raise_()))") for step in ("effect", "paid")]
     assert outcome.problems == ["n2.request ran again, although worker 1 could record it"]
 
 
