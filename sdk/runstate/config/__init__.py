@@ -290,7 +290,8 @@ def _local_cluster(api_key: str | None, space_id: str | None, endpoints: tuple[s
         missing = "no space is configured: pass space_id= or set RUNSTATE_SPACE_ID"
     else:
         missing = "no API key is configured: pass api_key= or set RUNSTATE_API_KEY"
-    path, file = env_file.PATH, env_file.read()
+    path = env_file.PATH
+    file = env_file.read()
     if not file:
         raise ConfigError(
             f"{missing}. For a local cluster, run `runstate up` in this directory, which creates {path}. If it runs in "
