@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import difflib
+import inspect
 import math
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
 from runstate._core.resources.declarations import check_attempts, lease_seconds, parse_ttl_ms
 from runstate._core.resources.lookup import Key
@@ -42,35 +44,56 @@ REPLAY_SECONDS = 30
 AGENT_CONCURRENCY = 10
 KEPT_AFTER_TTL_MS = 15 * 60_000  # for which the cluster keeps a job whose TTL has passed
 
-if TYPE_CHECKING:
 
-    class _AgentOptions(TypedDict, Generic[I], total=False):
-        slots: Resource | None
-        limit: Resource | None
-        budget: Mapping[str, Any] | None
-        attempts: int | None
-        lease: Duration | None
-        concurrency: int | None
-        key: Callable[[I], str] | None
-        label: Callable[[I], str] | None
-        backoff: Backoff | Duration | None
-        timeout: Duration | None
-        non_retryable: ErrorTypes | None
-        ttl: Duration | None
-        partition: Callable[[I], Key] | None
-        per_partition: int | None
-        fail_at_cap: bool | None
-        replay_timeout: Duration | None
-        pause_after: Duration | None
-        version: int
-        keep_history: Duration | None
-        repeatable_tools: Collection[str]
-        outage_grace: Duration | None
-        stream: bool | StreamContent
-        thread_pools: bool | None
+class _AgentOptions(TypedDict, Generic[I], total=False):
+    """The options that `queue` and `agent` share. The docstring of `queue` describes them."""
 
-    class _Options(_AgentOptions[I], total=False):
-        durable: bool
+    slots: Resource | None
+    limit: Resource | None
+    budget: Mapping[str, Any] | None
+    attempts: int | None
+    lease: Duration | None
+    concurrency: int | None
+    key: Callable[[I], str] | None
+    label: Callable[[I], str] | None
+    backoff: Backoff | Duration | None
+    timeout: Duration | None
+    non_retryable: ErrorTypes | None
+    ttl: Duration | None
+    partition: Callable[[I], Key] | None
+    per_partition: int | None
+    fail_at_cap: bool | None
+    replay_timeout: Duration | None
+    pause_after: Duration | None
+    version: int
+    keep_history: Duration | None
+    repeatable_tools: Collection[str]
+    outage_grace: Duration | None
+    stream: bool | StreamContent
+    thread_pools: bool | None
+
+
+class _Options(_AgentOptions[I], total=False):
+    durable: bool
+
+
+_DEFAULTS = dict.fromkeys(_Options.__annotations__) | _Options[Any](
+    version=1, repeatable_tools=(), stream=False, durable=False
+)
+
+
+def _list_options[F: Callable[..., Any]](function: F) -> F:
+    """Replace `**options` in a function's signature with the options, for `help`, notebooks and the reference."""
+    signature = inspect.signature(function)
+    *leading, _ = signature.parameters.values()
+    options = [
+        inspect.Parameter(
+            name, inspect.Parameter.KEYWORD_ONLY, default=_DEFAULTS[name], annotation=kind.__forward_arg__
+        )
+        for name, kind in _Options.__annotations__.items()
+    ]
+    vars(function)["__signature__"] = signature.replace(parameters=[*leading, *options])
+    return function
 
 
 class QueueVerbs(Verbs):
@@ -87,36 +110,8 @@ class QueueVerbs(Verbs):
     @overload
     def queue(self, name: str, handler: None = None, **options: Unpack[_Options[Any]]) -> OpenQueue: ...
 
-    def queue(
-        self,
-        name: str,
-        handler: Callable[[Any], Any] | None = None,
-        *,
-        slots: Resource | None = None,
-        limit: Resource | None = None,
-        budget: Mapping[str, Any] | None = None,
-        attempts: int | None = None,
-        lease: Duration | None = None,
-        concurrency: int | None = None,
-        key: Callable[[Any], str] | None = None,
-        label: Callable[[Any], str] | None = None,
-        backoff: Backoff | Duration | None = None,
-        timeout: Duration | None = None,
-        non_retryable: ErrorTypes | None = None,
-        ttl: Duration | None = None,
-        partition: Callable[[Any], Key] | None = None,
-        per_partition: int | None = None,
-        fail_at_cap: bool | None = None,
-        durable: bool = False,
-        replay_timeout: Duration | None = None,
-        pause_after: Duration | None = None,
-        version: int = 1,
-        keep_history: Duration | None = None,
-        repeatable_tools: Collection[str] = (),
-        outage_grace: Duration | None = None,
-        stream: bool | StreamContent = False,
-        thread_pools: bool | None = None,
-    ) -> Any:
+    @_list_options
+    def queue(self, name: str, handler: Callable[[I], Any] | None = None, **options: Unpack[_Options[I]]) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
         Delivery is at-least-once, so make the handler idempotent. The same input in the same run is one job with one
@@ -187,32 +182,30 @@ class QueueVerbs(Verbs):
             @runstate.queue("review", slots="gpu", concurrency=4)
             def review(document: str) -> dict: ...
         """
+        options = _with_defaults(options)
+        fail_at_cap = options["fail_at_cap"]
         if not (fail_at_cap is None or isinstance(fail_at_cap, bool)):
             raise ConfigError(f"fail_at_cap: must be True or False, not {fail_at_cap!r:.80}")
-        grace_seconds = parse_outage_grace(outage_grace)
-        if grace_seconds and slots is not None:
+        grace_seconds = parse_outage_grace(options["outage_grace"])
+        if grace_seconds and options["slots"] is not None:
             raise ConfigError(
                 "outage_grace: a job must stop before another worker can get its slots; omit outage_grace= or slots="
             )
-        retries = RetryPolicy.from_arguments(backoff, timeout, non_retryable)
+        retries = RetryPolicy.from_arguments(options["backoff"], options["timeout"], options["non_retryable"])
         settings = Settings(
-            JobRequirements.from_arguments(slots, limit, budget),
-            None if attempts is None else check_attempts(attempts),
-            lease_seconds(lease),
-            check_count(1 if concurrency is None else concurrency, "concurrency"),
+            JobRequirements.from_arguments(options["slots"], options["limit"], options["budget"]),
+            None if options["attempts"] is None else check_attempts(options["attempts"]),
+            lease_seconds(options["lease"]),
+            check_count(1 if options["concurrency"] is None else options["concurrency"], "concurrency"),
             retries,
-            JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
-            _durable_settings(
-                durable,
-                replay_timeout,
-                pause_after,
-                version,
-                keep_history,
-                repeatable_tools,
-                retries,
-                stream,
-                thread_pools,
+            JobOptions(
+                options["key"],
+                options["label"],
+                parse_ttl_ms(options["ttl"]),
+                options["partition"],
+                options["per_partition"],
             ),
+            _durable_settings(options, retries),
             fail_at_cap is not False,
             grace_seconds,
             partial(define_hook, self.agent),
@@ -430,6 +423,16 @@ class QueueVerbs(Verbs):
         return chosen
 
 
+def _with_defaults(given: _Options[Any]) -> _Options[Any]:
+    """Return all options. An unknown one raises the TypeError that Python raises for a function's own parameters."""
+    for name in given:
+        if name not in _DEFAULTS:
+            similar = difflib.get_close_matches(name, _DEFAULTS, n=1)
+            hint = f". Did you mean {similar[0]!r}?" if similar else ""
+            raise TypeError(f"QueueVerbs.queue() got an unexpected keyword argument {name!r}{hint}")
+    return cast("_Options[Any]", _DEFAULTS | given)
+
+
 def _warn_if_history_expires(queue: Queue[Any, Any]) -> None:
     durable = queue.settings.durable
     ttl_ms = queue.settings.options.ttl
@@ -440,18 +443,14 @@ def _warn_if_history_expires(queue: Queue[Any, Any]) -> None:
         )
 
 
-def _durable_settings(
-    durable: bool,
-    timeout: Duration | None,
-    pause_after: Duration | None,
-    version: int,
-    keep: Duration | None,
-    tools: Collection[str],
-    retries: RetryPolicy,
-    stream: bool | StreamContent,
-    thread_pools: bool | None,
-) -> ExecutionSettings | None:
-    choice = parse_choice(stream)
+def _durable_settings(options: _Options[Any], retries: RetryPolicy) -> ExecutionSettings | None:
+    durable = options["durable"]
+    timeout = options["replay_timeout"]
+    pause_after = options["pause_after"]
+    keep = options["keep_history"]
+    tools = options["repeatable_tools"]
+    thread_pools = options["thread_pools"]
+    choice = parse_choice(options["stream"])
     if not isinstance(durable, bool):
         raise ConfigError(f"durable: must be True or False, not {durable!r:.80}")
     if not (thread_pools is None or isinstance(thread_pools, bool)):
@@ -461,7 +460,7 @@ def _durable_settings(
     given = {
         "replay_timeout": timeout is not None,
         "pause_after": pause_after is not None,
-        "version": check_count(version, "version") != 1,
+        "version": check_count(options["version"], "version") != 1,
         "keep_history": keep is not None,
         "repeatable_tools": bool(tools),
         "stream": choice is not None,
@@ -477,7 +476,7 @@ def _durable_settings(
     pause_seconds = None if pause_after is None else parse_duration(pause_after, "pause_after")
     return ExecutionSettings(
         seconds,
-        version,
+        options["version"],
         keep_ms or None,
         retries.non_retryable,
         tuple(tools),

@@ -21,6 +21,12 @@ def start_once(client, queue):
         queue.send(LOGINS[1]).result(HANG_SECONDS)
 
 
+@pytest.mark.parametrize("verb", ["queue", "agent"])
+def test_an_unknown_option_is_refused(client, name, verb):
+    with pytest.raises(TypeError, match=r"unexpected keyword argument 'atempts'\. Did you mean 'attempts'\?"):
+        getattr(client, verb)(name, atempts=2)
+
+
 def test_worker_warns_once_if_a_producer_omits_the_label(client, name, caplog):
     client.queue(name, len, label=user)
     with serving(client):
