@@ -426,6 +426,24 @@ class RecordedFailure(Exception):
     """The `__cause__` of a failure that was read from the cluster, so that tracebacks show its details and remedy."""
 
 
+def causes_of(error: BaseException, *, implicit: bool) -> list[BaseException]:
+    """Return an error, its causes and the members of its groups, outermost first."""
+    found, seen = [error], {id(error)}
+    for each in found:
+        for link in links_of(each, implicit=implicit):
+            if id(link) not in seen:
+                seen.add(id(link))
+                found.append(link)
+    return found
+
+
+def links_of(error: BaseException, *, implicit: bool) -> list[BaseException]:
+    """Return the members of a group and the cause of an error, and with `implicit` also its context."""
+    members = getattr(error, "exceptions", None)
+    links = (*(members if isinstance(members, tuple) else ()), error.__cause__, error.__context__ if implicit else None)
+    return [link for link in links if isinstance(link, BaseException)]
+
+
 def is_runstate_error(error: object) -> bool:
     """Return whether `error` is a `RunstateError`."""
     return isinstance(error, RunstateError)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from runstate._core.identity.keys import canonical_json, hash_args
-from runstate._core.runtime.reporting import report
+from runstate._core.runtime.reporting import raise_recorded, report
 from runstate._core.values import tags
 from runstate._core.work.delays import RetryLater
 from runstate._core.work.verdicts import mark_final
@@ -87,7 +87,7 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     if outcome.failed:
         error = exceptions.rebuild(outcome.body["error"])
         routine.errors.append((error, outcome))
-        raise mark_final(error) if outcome.body.get("listed") else error from cause
+        raise_recorded(mark_final(error) if outcome.body.get("listed") else error, cause)
     body = outcome.body
     data = call.store.value_of(body["stored"]) if "stored" in body else json.loads(body["value"])
     if step.after_import is not None and outcome.number in call.store.imported:

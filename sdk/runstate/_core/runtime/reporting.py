@@ -12,11 +12,14 @@ import threading
 import traceback
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
-from types import TracebackType
+from types import FrameType, TracebackType
+from typing import NoReturn
 
 from runstate._core.runtime.checking import is_checking
+from runstate.errors import RunstateError, causes_of
 
-_CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose frames lead to a handler
+_CALLERS = ("asyncio", "concurrent", "contextlib")  # packages through which the SDK calls a user's code
+_LIBRARIES = sys.stdlib_module_names | {"aiohttp"}  # whose errors are the fault of their caller
 _LAYOUT = "\n\t"  # of a traceback
 
 logger = logging.getLogger("runstate")
@@ -66,7 +69,9 @@ def report(
     """
     if is_checking() or (_is_exiting and threading.current_thread().daemon):
         return
-    raised = None if error is None else (type(error), error, user_frames(error))
+    if error is not None:
+        hide_sdk_frames(error)
+    raised = None if error is None else (type(error), error, error.__traceback__)
     logger.log(level, "%s", message, exc_info=raised, extra=fields)
     if logger.isEnabledFor(level) and not _has_handler() and sys.stderr is not None:
         details = [] if raised is None or raised[2] is None or brief else traceback.format_exception(*raised)
@@ -82,12 +87,44 @@ def report_once(message: str, topic: Hashable = None) -> None:
         report(message)
 
 
-def user_frames(error: BaseException) -> TracebackType | None:
-    """Return an error's traceback from its first frame outside the SDK, or None if it has no such frame."""
-    frames = error.__traceback__
-    while frames is not None and str(frames.tb_frame.f_globals.get("__name__")).partition(".")[0] in _CALLERS:
-        frames = frames.tb_next
-    return frames
+def hide_sdk_frames(error: BaseException) -> None:
+    """Remove the SDK's frames from the tracebacks of an error and all its causes. An internal fault keeps them.
+
+    It changes the errors themselves, because log formatters and error trackers follow the causes on their own.
+    """
+    for each in causes_of(error, implicit=True):
+        if _is_internal_fault(each):
+            continue
+        kept = []
+        is_hidden = True
+        entry = each.__traceback__
+        while entry is not None:
+            package = _package_of(entry.tb_frame)
+            is_hidden = package == "runstate" or (is_hidden and package in _CALLERS)
+            if not is_hidden:
+                kept.append(entry)
+            entry = entry.tb_next
+        frames = None
+        for entry in reversed(kept):
+            frames = TracebackType(frames, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
+        BaseException.with_traceback(each, frames)  # a frozen dataclass refuses an assignment
+
+
+def raise_recorded(error: Exception, cause: Exception | None) -> NoReturn:
+    """Raise a user's error that was rebuilt from a history. This frame tells it from an internal fault."""
+    raise error from cause
+
+
+def _is_internal_fault(error: BaseException) -> bool:
+    """Return whether an error began in the SDK, which did not mean to raise it."""
+    if isinstance(error, (RunstateError, ExceptionGroup)) or not isinstance(error, Exception):
+        return False
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__) if _package_of(frame) not in _LIBRARIES]
+    return bool(frames) and _package_of(frames[-1]) == "runstate" and frames[-1].f_code is not raise_recorded.__code__
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def _has_handler() -> bool:

@@ -18,7 +18,7 @@ from typing import Any
 
 from runstate._core.runtime import native
 from runstate._core.runtime.loop import private_loop
-from runstate._core.runtime.reporting import user_frames
+from runstate._core.runtime.reporting import hide_sdk_frames
 from runstate._core.runtime.signals import Signal, wait_async
 from runstate._core.session.background_retry import send_with_retries
 from runstate._core.session.lease import Lease
@@ -233,7 +233,8 @@ def format_error(error: BaseException | str) -> str:
 
 def format_traceback(error: BaseException) -> str:
     """Format an error's traceback for the cluster. A long message must not displace the frames."""
-    parts = traceback.format_exception(type(error), error, user_frames(error))
+    hide_sdk_frames(error)
+    parts = traceback.format_exception(error)
     text = "".join(part if len(part) <= 2_000 else f"{part[:2_000]}...\n" for part in parts)
     return _escape_surrogates(text[-TRACEBACK_CHARACTERS:])
 

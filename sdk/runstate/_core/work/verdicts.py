@@ -77,13 +77,13 @@ def classify(
     """
     if not isinstance(error, Exception):
         return Verdict("retry", "release", error)
-    causes = causes_of(error, implicit=False)
+    causes = errors.causes_of(error, implicit=False)
     delays = [each for each in causes if isinstance(each, RetryLater)]
-    postponed = {id(each) for delay in delays for each in causes_of(delay, implicit=False)}
+    postponed = {id(each) for delay in delays for each in errors.causes_of(delay, implicit=False)}
     failures = [each for each in causes if id(each) not in postponed]
     final = _find_final(failures, non_retryable)
     # A failure takes precedence over a delay in another branch, or it would stay unreported.
-    roots = [each for each in failures if not _links(each, implicit=False)]
+    roots = [each for each in failures if not errors.links_of(each, implicit=False)]
     if delays and not roots and final is None:
         return Verdict("postpone", "release", min(delays, key=lambda delay: delay.seconds))
     inner = _unwrap(error, implicit=False)
@@ -153,7 +153,7 @@ def is_temporary(refusal: errors.RunstateError) -> bool:
 def _is_oversized_request(error: Exception) -> bool:
     """Clients and frameworks have their own classes of errors, but all quote the provider."""
     with suppress(Exception):  # from a faulty `__str__`
-        texts = (f"{getattr(each, 'code', '')} {each}" for each in causes_of(error, implicit=False))
+        texts = (f"{getattr(each, 'code', '')} {each}" for each in errors.causes_of(error, implicit=False))
         return any(map(_OVERSIZED.search, texts))
     return False
 
@@ -165,25 +165,8 @@ def _is_refusal(error: Exception) -> bool:
     return misconfigured or is_temporary(error)
 
 
-def causes_of(error: BaseException, *, implicit: bool) -> list[BaseException]:
-    """Return an error, its causes and the members of its groups, outermost first."""
-    found, seen = [error], {id(error)}
-    for each in found:
-        for link in _links(each, implicit=implicit):
-            if id(link) not in seen:
-                seen.add(id(link))
-                found.append(link)
-    return found
-
-
-def _links(error: BaseException, *, implicit: bool) -> list[BaseException]:
-    members = getattr(error, "exceptions", None)
-    links = (*(members if isinstance(members, tuple) else ()), error.__cause__, error.__context__ if implicit else None)
-    return [link for link in links if isinstance(link, BaseException)]
-
-
 def _unwrap(error: BaseException, *, implicit: bool) -> list[errors.RunstateError]:
-    return [each for each in causes_of(error, implicit=implicit) if isinstance(each, errors.RunstateError)]
+    return [each for each in errors.causes_of(error, implicit=implicit) if isinstance(each, errors.RunstateError)]
 
 
 def _budget_refusal(found: list[errors.RunstateError]) -> errors.RunstateError | None:

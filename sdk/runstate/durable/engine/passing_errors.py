@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from runstate._core.work.verdicts import causes_of, follows_failed_job
+from runstate._core.work.verdicts import follows_failed_job
 from runstate.durable.history.rules import HANDLER, Record
 from runstate.durable.state.routines import Routine
 from runstate.durable.warnings.divergence import ONE_PERMIT, repair_advice
-from runstate.errors import NonRetryableError
+from runstate.errors import NonRetryableError, causes_of
 
 
 def find_causes(routine: Routine, error: BaseException) -> list[Record]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from runstate._core.work.verdicts import causes_of, classify
+from runstate._core.work.verdicts import classify
 from runstate.durable.history.rules import HANDLER, Record
 from runstate.durable.history.store import Store
 from runstate.durable.state.routines import Routine
+from runstate.errors import causes_of
 
 
 def find(store: Store) -> dict[Record, Record]:

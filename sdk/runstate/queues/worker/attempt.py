@@ -46,7 +46,7 @@ from runstate.durable.other_jobs.pauses import Pauser
 from runstate.durable.state import builds
 from runstate.durable.state.identity import open_history
 from runstate.durable.state.routines import Execution
-from runstate.errors import DivergedError, StoppedError, TaskFailedError, TimeoutError, ValidationError
+from runstate.errors import DivergedError, StoppedError, TaskFailedError, TimeoutError, ValidationError, causes_of
 from runstate.limits.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
 from runstate.queues.jobs.job import Address
 from runstate.queues.queue import Queue
@@ -458,12 +458,10 @@ class Attempt(CallHooks):
             self._report(error)
 
 
-def _drop_tracebacks(error: BaseException | None) -> None:
+def _drop_tracebacks(error: BaseException) -> None:
     """Free a failed handler's local variables now, because an open stream among them keeps its slot.
 
     They are part of a reference cycle, and an idle worker may not collect garbage for a long time.
     """
-    if error is not None and error.__traceback__ is not None:
-        error.__traceback__ = None
-        _drop_tracebacks(error.__cause__)
-        _drop_tracebacks(error.__context__)
+    for each in causes_of(error, implicit=True):
+        BaseException.with_traceback(each, None)  # a frozen dataclass refuses an assignment

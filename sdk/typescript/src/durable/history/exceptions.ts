@@ -5,7 +5,7 @@
  */
 
 import { parse, toJson, tryJson } from '../../core/runtime/json.js';
-import { describeError, isError, redact } from '../../core/runtime/log.js';
+import { describeError, hideSdkFrames, isError, redact } from '../../core/runtime/log.js';
 import * as errors from '../../errors.js';
 
 const DEPTH_MAX = 4;
@@ -77,6 +77,7 @@ export function describe(
     const text = tryJson(() => error);
     return text === undefined ? describe(new Error(describeError(error)), [], secrets) : redactStrings(text, secrets);
   }
+  if (depth === 0) hideSdkFrames(error);
   const known = knownClasses(listed);
   const classes = [] as string[];
   for (let each: unknown = error; each !== null; each = Object.getPrototypeOf(each)) {
