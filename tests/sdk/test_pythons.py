@@ -18,7 +18,6 @@ VERSION_DEPENDENT = [
     "core/values/test_lazy_annotations.py",
     "core/values/test_signatures.py",
     "limits/test_async_methods.py",
-    "limits/test_comprehensions.py",
     "limits/test_deadlocks.py",
 ]
 

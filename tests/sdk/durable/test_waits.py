@@ -5,7 +5,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from functools import partial
+from functools import partial, wraps
 
 import pytest
 
@@ -290,7 +290,7 @@ def test_a_pause_lets_a_once_call_finish(scene, caplog, form):
             "async": once(look_up),
             "thread": partial(asyncio.to_thread, once(lambda: asyncio.run(look_up()))),
             "stacked": once(scene.client.slots(scene.name, look_up, max=1)),
-            "returned awaitable": once(lambda: asyncio.ensure_future(look_up())),
+            "returned awaitable": once(wraps(look_up)(lambda: asyncio.ensure_future(look_up()))),
         }
 
         async def branch():

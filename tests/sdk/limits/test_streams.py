@@ -9,7 +9,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
-from functools import partial
+from functools import partial, wraps
 
 import httpx
 import pydantic
@@ -81,6 +81,10 @@ async def open_stream():
     return AsyncStream()
 
 
+def plain(function):
+    return wraps(function)(lambda: function())
+
+
 def covered(rs, function, cost=sum):
     return rs.budget("x", reserve=1, cost=cost)(rs.slots("x", timeout=BEFORE_EXPIRY_SECONDS)(rs.limit("x")(function)))
 
@@ -97,7 +101,7 @@ def test_stream_is_covered_until_exhausted(rs, function):
     assert (held(rs), money(rs), taken(rs)) == (0, ("0.30", "0.00"), 1)
 
 
-@pytest.mark.parametrize("function", [acosts, lambda: acosts(), open_stream, lambda: open_stream()])
+@pytest.mark.parametrize("function", [acosts, plain(acosts), open_stream, plain(open_stream)])
 def test_async_stream_is_covered_until_exhausted(rs, function):
     async def main():
         stream = covered(rs, function)()
@@ -176,7 +180,7 @@ def test_async_generator_keeps_its_protocol_and_context(rs, returned, caplog):
             await asyncio.sleep(0)
             report_cost(2)
 
-    wrapped = rs.budget("x", reserve=1)(rs.slots("x")((lambda: echo()) if returned else echo))
+    wrapped = rs.budget("x", reserve=1)(rs.slots("x")(plain(echo) if returned else echo))
     kept = []
 
     async def main():

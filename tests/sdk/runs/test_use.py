@@ -6,6 +6,7 @@ import logging
 import pickle  # noqa: TID251  users hand clients to other processes
 import threading
 import weakref
+from collections.abc import Awaitable
 from decimal import Decimal
 
 import pytest
@@ -140,7 +141,7 @@ def test_streams_and_deferred_calls_keep_their_run(client, name):
         yield seen()
 
     @client.slots(name, max=2)
-    def deferred():
+    def deferred() -> Awaitable[str]:
         return later()
 
     async def main():

@@ -35,6 +35,11 @@ def has_only_protocols(value: Any) -> bool:
     return all(name.startswith("_") for name in dir(value.__class__))
 
 
+def is_async_result(value: Any) -> bool:
+    """Return whether the value is an awaitable, or a stream that only async code can use."""
+    return inspect.isawaitable(value) or (is_stream(value) and not has_any(value, "__next__", "__iter__", "__enter__"))
+
+
 def is_unfinished(value: Any) -> bool:
     """Return whether the value is a stream or an awaitable."""
     return inspect.isawaitable(value) or is_stream(value)

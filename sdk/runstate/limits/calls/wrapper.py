@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
-import sys
 from collections.abc import AsyncGenerator, Callable, Generator
-from types import FrameType, FunctionType
+from types import FunctionType
 from typing import Any, TypeVar, cast
 
 from runstate._core.runtime.checking import is_checking
 from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.sync_bridge import in_a_loop
 from runstate._core.runtime.threads import is_async
 from runstate._core.work import call_tracking
 from runstate.durable.state.routines import keeping_busy
 from runstate.errors import ConfigError
+from runstate.limits.calls.declared import Returns, declared_result
 from runstate.limits.calls.deferred import Deferred
 from runstate.limits.calls.free import FreeHooks
 from runstate.limits.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
 from runstate.limits.calls.open_call import OpenCall
-from runstate.limits.calls.prediction import FORWARDING, Returns, expected_by, predict
-from runstate.limits.calls.results import PLAIN_TYPES, is_stream
+from runstate.limits.calls.results import PLAIN_TYPES, is_async_result, is_stream
 from runstate.limits.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
 from runstate.limits.calls.streams import Follower, follow, start_async_generator
 from runstate.runs.run import USE, Run, Use
@@ -82,6 +83,11 @@ class _Calls:
         self._layers: tuple[Layer, ...] = (layer,)
         self._inner: tuple[_Calls, ...] = ()  # the adjacent wrappers inside this one, whose requests it merges
 
+    @functools.cached_property
+    def declared(self) -> Returns:
+        """The kind of result of a plain function. Its annotation may not be complete before the first call."""
+        return declared_result(self.function)
+
     def stack_on(self, inner: _Calls) -> None:
         """Merge requests with those of `function`, which is a wrapper of the same kind, if that is possible."""
         layers = (*self._layers, *inner._layers)
@@ -104,11 +110,11 @@ class _Calls:
     async def call_async(self, args: Args, kwargs: Kwargs) -> Any:
         """Call an async function."""
         if not self._inner or is_checking():
-            return await self.waiting(args, kwargs, _invoke, awaited=True)
+            return await self.waiting(args, kwargs, awaited=True)
         with call_tracking.PREPARING:
             stack = Stack(self._run.current(), self._layers, args, kwargs)
         try:
-            return await self.waiting(args, kwargs, _invoke, awaited=True, stack=stack)
+            return await self.waiting(args, kwargs, awaited=True, stack=stack)
         finally:
             if stack.must_finish:
                 with keeping_busy(_ENDING):
@@ -134,35 +140,32 @@ class _Calls:
                     value = self._inner[0].blocking(args, kwargs, stack)
                 else:
                     value = self.function(*args, **kwargs)
+                self._check_blocking_result(value)
                 return Unfinished(value) if self._continues(hooks, value, awaited=False) else returned(value)
 
         return self._deliver(run, hooks, call_with_hooks(run, hooks, work, stack or ALONE))
 
-    async def waiting(
-        self, args: Args, kwargs: Kwargs, invoke: Callable[..., Any], *, awaited: bool, stack: Stack | None = None
-    ) -> Any:
-        """Wait for the verb in this task, and call the function through `invoke`. Await its result if `awaited`."""
+    async def waiting(self, args: Args, kwargs: Kwargs, *, awaited: bool, stack: Stack | None = None) -> Any:
+        """Wait for the verb in this task, and call the function. Await its result if `awaited`."""
         run, hooks = self._prepare(args, kwargs, stack)
 
         async def work() -> Any:
             with call_tracking.calling(self.function) as returned:
                 value: Any
                 if stack is not None and self._inner:
-                    value = self._inner[0].waiting(args, kwargs, invoke, awaited=True, stack=stack)
+                    value = self._inner[0].waiting(args, kwargs, awaited=True, stack=stack)
                 else:
-                    value = invoke(self.function, args, kwargs)
+                    value = self.function(*args, **kwargs)
                 if awaited and inspect.isawaitable(value):
                     value = await value
                 return Unfinished(value) if self._continues(hooks, value, awaited=awaited) else returned(value)
 
         return self._deliver(run, hooks, await call_with_hooks_async(run, hooks, work, stack or ALONE))
 
-    async def deferred(
-        self, use: Use[Any] | None, args: Args, kwargs: Kwargs, invoke: Callable[..., Any], *, awaited: bool
-    ) -> Any:
+    async def deferred(self, use: Use[Any] | None, args: Args, kwargs: Kwargs, *, awaited: bool) -> Any:
         """Like `waiting`, for a plain function that was called earlier, under `use`."""
         with call_tracking.setting(USE, use):
-            return await self.waiting(args, kwargs, invoke, awaited=awaited)
+            return await self.waiting(args, kwargs, awaited=awaited)
 
     async def open_async_generator(self, args: Args, kwargs: Kwargs) -> Follower:
         """Wait for the verb in this task, and create the function's generator."""
@@ -173,6 +176,26 @@ class _Calls:
                 return Unfinished(self.function(*args, **kwargs))
 
         return self._follower(run, hooks, await call_with_hooks_async(run, hooks, work))
+
+    def _check_blocking_result(self, value: Any) -> None:
+        """Raise ConfigError if a blocking call has an async result that later calls could not handle.
+
+        In an event loop, the next call would block the loop that this result needs in order to release its slot or key.
+        A stored result would be returned as a plain value, which the caller cannot await.
+        """
+        if type(value) in PLAIN_TYPES or not is_async_result(value):
+            return
+        if not in_a_loop() and not (self._layers[0].stores_result and inspect.isawaitable(value)):
+            return
+        kind = value.__class__.__name__
+        if inspect.iscoroutine(value):
+            value.close()
+        elif asyncio.isfuture(value):
+            value.cancel()
+        raise ConfigError(
+            f"{_name(self.function)} is not an `async def`, but returned an async result ({kind}). "
+            "Decorate an `async def` that awaits this result, or an async generator that yields from it."
+        )
 
     def _continues(self, hooks: CallHooks, value: Any, *, awaited: bool) -> bool:
         """Return whether the call stays open for its result. Raises ConfigError for an unsupported generator."""
@@ -193,49 +216,22 @@ class _Calls:
         return Follower(OpenCall(run, hooks, unfinished), unfinished.value)
 
 
-def _invoke(function: Callable[..., Any], args: Args, kwargs: Kwargs) -> Any:
-    return function(*args, **kwargs)
-
-
-# A plain wrapper that is called by one of the next two knows, from their frame, what an outer wrapper expects of it.
-
-
-def _invoke_for_coroutine(function: Callable[..., Any], args: Args, kwargs: Kwargs) -> Any:
-    return function(*args, **kwargs)
-
-
-def _invoke_for_async_object(function: Callable[..., Any], args: Args, kwargs: Kwargs) -> Any:
-    return function(*args, **kwargs)
-
-
-def _expected_by(caller: FrameType | None) -> Returns:
-    if caller is None:
-        return Returns.VALUE
-    if caller.f_code is _invoke_for_coroutine.__code__:
-        return Returns.COROUTINE
-    if caller.f_code is _invoke_for_async_object.__code__:
-        return Returns.ASYNC_OBJECT
-    return expected_by(caller)
+def _name(function: Callable[..., Any]) -> str:
+    return getattr(function, "__qualname__", None) or repr(function)
 
 
 def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
-        kind = _expected_by(sys._getframe().f_back)
-        if kind is Returns.VALUE:
-            kind = predict(calls.function, args)
-        elif kind is Returns.COROUTINE and calls.before and predict(calls.function, args) is not kind:
-            kind = Returns.ASYNC_OBJECT  # it may be a task, which a cache in between hands to several callers
-        if kind is Returns.VALUE:
+        # Outside an event loop, blocking does no harm, and the wrapper of an `async def` may be there to run it.
+        if not in_a_loop() or calls.declared is Returns.VALUE:
             return calls.call_plain(args, kwargs)
         use = USE.get()
-        if kind is Returns.ASYNC_OBJECT:
-            return Deferred(lambda: calls.deferred(use, args, kwargs, _invoke_for_async_object, awaited=False))
-        coroutine: Any = calls.deferred(use, args, kwargs, _invoke_for_coroutine, awaited=True)
-        # If the prediction is wrong, the caller may never await it, and Python's warning must name the user's function.
-        coroutine.__qualname__ = getattr(calls.function, "__qualname__", None) or repr(calls.function)
+        if calls.declared is Returns.ASYNC_OBJECT:
+            return Deferred(lambda: calls.deferred(use, args, kwargs, awaited=False))
+        coroutine: Any = calls.deferred(use, args, kwargs, awaited=True)
+        coroutine.__qualname__ = _name(calls.function)  # for Python's warning, if the caller never awaits it
         return coroutine
 
-    FORWARDING.add(call.__code__)
     return call
 
 

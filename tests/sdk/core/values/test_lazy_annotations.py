@@ -11,7 +11,7 @@ import pytest
 
 from runstate._core.identity.keys import work_key
 from runstate._core.values.codec import input_codec, result_codec
-from runstate.limits.calls.prediction import Returns, predict
+from runstate.limits.calls.declared import Returns, declared_result
 from runstate.limits.once.call_keys import KeyMaker
 
 if TYPE_CHECKING:
@@ -87,8 +87,8 @@ def test_once_keeps_the_keys_of_a_function_whose_annotation_raises_type_error():
     assert KeyMaker(count, None, None, "db").key((), {"words": 1, "db": 2}).text == work_key("count", (1,))
 
 
-def test_prediction_reads_the_return_annotation():
+def test_return_annotation_declares_an_async_result():
     def hidden(delay: typing.OnlyInStubs) -> Awaitable[int]:
         return [asyncio.sleep][0](delay)
 
-    assert predict(hidden, (0,)) is Returns.COROUTINE
+    assert declared_result(hidden) is Returns.COROUTINE
