@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from typing import TypedDict, cast
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate.runs.barriers import Barrier, arrive, create_barrier, wait_released
@@ -44,12 +44,62 @@ class BarrierStatus(_BarrierFields, total=False):
     name: str
 
 
-class _Handle:
-    """Shared implementation of the async and blocking barrier handles."""
+def _as_status(barrier: Barrier) -> BarrierStatus:
+    return cast(BarrierStatus, barrier)
+
+
+class BarrierHandle:
+    """A handle for one barrier.
+
+    Attributes:
+        id: The barrier's ID.
+    """
 
     def __init__(self, space: Space, barrier_id: str) -> None:
         self._space = space
         self.id = barrier_id
+
+    async def arrive(self, *, key: str, epoch: int | None = None) -> BarrierStatus:
+        """Record an arrival and return the barrier's status, without waiting for the release.
+
+        Args:
+            key: Identifies the participant. Arriving again with the same key does not count twice.
+            epoch: The epoch to arrive in. Defaults to the current one.
+
+        Raises:
+            ConflictError: The barrier was already released (code `BARRIER_RELEASED`).
+            BarrierCancelledError: The run has ended.
+        """
+        return await run_call(self._arrive(key, epoch))
+
+    async def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
+        """Wait until the barrier is released, and return its status.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+            epoch: The epoch to wait for, as returned by `arrive`. If it has already ended, the call returns
+                immediately. Defaults to the current epoch.
+
+        Raises:
+            TimeoutError: The barrier was not released within `timeout_ms`.
+            BarrierCancelledError: The run ended before the release.
+        """
+        return await run_call(self._wait(timeout_ms, epoch))
+
+    async def status(self) -> BarrierStatus:
+        """Return the barrier's current status."""
+        return await run_call(self._fetch_status())
+
+    async def reset(self, *, epoch: int | None = None) -> BarrierStatus:
+        """Reopen a released barrier in a new epoch with no arrivals, and return its status.
+
+        Args:
+            epoch: The epoch to end. If several workers pass the same epoch, only the first call resets the barrier.
+
+        Raises:
+            ConflictError: The barrier is still open.
+        """
+        return await run_call(self._reset(epoch))
 
     async def _arrive(self, key: str, epoch: int | None) -> BarrierStatus:
         return _as_status(await arrive(self._space, self.id, key, epoch))
@@ -69,81 +119,15 @@ class _Handle:
         return f"<{type(self).__name__} {self.id}>"
 
 
-def _as_status(barrier: Barrier) -> BarrierStatus:
-    return cast(BarrierStatus, barrier)
-
-
-class BarrierHandle(_Handle):
-    """A handle for one barrier.
-
-    Attributes:
-        id: The barrier's ID.
-    """
-
-    async def arrive(self, *, key: str, epoch: int | None = None) -> BarrierStatus:
-        """Record an arrival and return the barrier's status, without waiting for the release.
-
-        Args:
-            key: Identifies the participant. Arriving again with the same key does not count twice.
-            epoch: The epoch to arrive in. Defaults to the current one.
-
-        Raises:
-            ConflictError: The barrier was already released (code `BARRIER_RELEASED`).
-            BarrierCancelledError: The run has ended.
-        """
-        return await run_async(self._arrive(key, epoch))
-
-    async def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
-        """Wait until the barrier is released, and return its status.
-
-        Args:
-            timeout_ms: The maximum time to wait, in milliseconds.
-            epoch: The epoch to wait for, as returned by `arrive`. If it has already ended, the call returns
-                immediately. Defaults to the current epoch.
-
-        Raises:
-            TimeoutError: The barrier was not released within `timeout_ms`.
-            BarrierCancelledError: The run ended before the release.
-        """
-        return await run_async(self._wait(timeout_ms, epoch))
-
-    async def status(self) -> BarrierStatus:
-        """Return the barrier's current status."""
-        return await run_async(self._fetch_status())
-
-    async def reset(self, *, epoch: int | None = None) -> BarrierStatus:
-        """Reopen a released barrier in a new epoch with no arrivals, and return its status.
-
-        Args:
-            epoch: The epoch to end. If several workers pass the same epoch, only the first call resets the barrier.
-
-        Raises:
-            ConflictError: The barrier is still open.
-        """
-        return await run_async(self._reset(epoch))
-
-
-class BlockingBarrierHandle(_Handle):
+class BlockingBarrierHandle(Blocking[BarrierHandle]):
     """Blocking version of `BarrierHandle`."""
 
-    def arrive(self, *, key: str, epoch: int | None = None) -> BarrierStatus:
-        """Record an arrival and return the barrier's status, without waiting for the release.
+    id: str
 
-        See `BarrierHandle.arrive`.
-        """
-        return run_sync(self._arrive(key, epoch))
-
-    def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
-        """Wait until the barrier is released. See `BarrierHandle.wait`."""
-        return run_sync(self._wait(timeout_ms, epoch))
-
-    def status(self) -> BarrierStatus:
-        """Return the barrier's current status. See `BarrierHandle.status`."""
-        return run_sync(self._fetch_status())
-
-    def reset(self, *, epoch: int | None = None) -> BarrierStatus:
-        """Reopen a released barrier in a new epoch with no arrivals. See `BarrierHandle.reset`."""
-        return run_sync(self._reset(epoch))
+    arrive = blocking(BarrierHandle.arrive)
+    wait = blocking(BarrierHandle.wait)
+    status = blocking(BarrierHandle.status)
+    reset = blocking(BarrierHandle.reset)
 
 
 class BarriersAPI:
@@ -163,7 +147,7 @@ class BarriersAPI:
         Raises:
             ConflictError: A barrier with this name exists with a different `target`.
         """
-        barrier = await run_async(create_barrier(self._space, self.scope_id, name, target))
+        barrier = await run_call(create_barrier(self._space, self.scope_id, name, target))
         return BarrierHandle(self._space, barrier["id"])
 
     def get(self, barrier_id: str) -> BarrierHandle:
@@ -171,18 +155,10 @@ class BarriersAPI:
         return BarrierHandle(self._space, barrier_id)
 
 
-class BlockingBarriersAPI:
+class BlockingBarriersAPI(Blocking[BarriersAPI]):
     """Blocking version of `BarriersAPI`."""
 
-    def __init__(self, space: Space, scope_id: str) -> None:
-        self._space = space
-        self.scope_id = scope_id
+    scope_id: str
 
-    def create(self, *, target: int, name: str | None = None) -> BlockingBarrierHandle:
-        """Create a barrier, or return the existing one with the same name. See `BarriersAPI.create`."""
-        barrier = run_sync(create_barrier(self._space, self.scope_id, name, target))
-        return BlockingBarrierHandle(self._space, barrier["id"])
-
-    def get(self, barrier_id: str) -> BlockingBarrierHandle:
-        """Return a handle for the barrier with this ID, without sending a request. See `BarriersAPI.get`."""
-        return BlockingBarrierHandle(self._space, barrier_id)
+    create = blocking(BarriersAPI.create, BlockingBarrierHandle)
+    get = blocking(BarriersAPI.get, BlockingBarrierHandle)

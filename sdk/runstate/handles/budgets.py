@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, Literal, TypedDict, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast, overload
 
 from runstate._core.resources import resource_settings
 from runstate._core.resources.lookup import (
@@ -30,7 +30,8 @@ from runstate._core.resources.lookup import (
     put_by_name,
     with_named,
 )
-from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
+from runstate._core.runtime.loop import private_loop
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate._core.values import money, timestamps
@@ -298,7 +299,7 @@ class BudgetsAPI:
             ConfigError: An argument is invalid.
             ConflictError: The budget exists with different settings. `details["differs"]` lists them.
         """
-        return await run_async(_ensure(self._space, name, budget_settings(currency, scale, limit, per, by, warn_at)))
+        return await run_call(_ensure(self._space, name, budget_settings(currency, scale, limit, per, by, warn_at)))
 
     @overload
     async def update(
@@ -336,11 +337,11 @@ class BudgetsAPI:
             ValidationError: The limit is below `warn_at`.
             NotFoundError: The budget does not exist.
         """
-        return await run_async(_update(self._space, name, key, limit, per, warn_at))
+        return await run_call(_update(self._space, name, key, limit, per, warn_at))
 
     async def reset_limit(self, name: str, *, key: Key) -> BudgetKey:
         """Remove a key's own limit, so that the budget's applies again, and return its balance. Spending is kept."""
-        return await run_async(_set_key_limit(self._space, name, key, None))
+        return await run_call(_set_key_limit(self._space, name, key, None))
 
     async def keys(
         self, name: str, *, order: KeyOrder = "key", limit: int | None = None, at_cap: bool = False
@@ -358,7 +359,7 @@ class BudgetsAPI:
             ConfigError: An argument is invalid, or the budget is not split.
             NotFoundError: The budget does not exist.
         """
-        return await run_async(_keys(self._space, name, order, limit, at_cap))
+        return await run_call(_keys(self._space, name, order, limit, at_cap))
 
     async def spending(
         self, name: str, *, by: str = "run", period: ReportPeriod = "current", run_id: str | None = None
@@ -376,7 +377,7 @@ class BudgetsAPI:
             ConflictError: The budget has no previous period on record.
             NotFoundError: The budget does not exist.
         """
-        return cast(SpendingReport, await run_async(spending.read_report(self._space, name, by, period, run_id)))
+        return cast(SpendingReport, await run_call(spending.read_report(self._space, name, by, period, run_id)))
 
     async def delete(self, name: str) -> None:
         """Delete a budget and its record of spending. Requires the `resource_config` permission.
@@ -385,80 +386,84 @@ class BudgetsAPI:
             ConflictError: The budget has an active reservation, or a queue or an unfinished job requires it.
             NotFoundError: The budget does not exist.
         """
-        await run_async(resource_settings.delete(self._space, "budgets", name))
+        await run_call(resource_settings.delete(self._space, "budgets", name))
 
 
-class BlockingBudgetsAPI:
+class BlockingBudgetsAPI(Blocking[BudgetsAPI]):
     """Blocking version of `BudgetsAPI`."""
 
-    def __init__(self, space: Space) -> None:
-        self._space = space
+    ensure = blocking(BudgetsAPI.ensure)
+    reset_limit = blocking(BudgetsAPI.reset_limit)
+    keys = blocking(BudgetsAPI.keys)
+    spending = blocking(BudgetsAPI.spending)
+    delete = blocking(BudgetsAPI.delete)
 
-    def ensure(
-        self,
-        name: str,
-        *,
-        currency: str,
-        scale: int,
-        limit: Amount,
-        per: BudgetPer | None = None,
-        by: str | None = None,
-        warn_at: Amount | None = None,
-    ) -> BudgetSettings:
-        """Create a budget if it does not exist, and return its settings. See `BudgetsAPI.ensure`."""
-        return run_sync(_ensure(self._space, name, budget_settings(currency, scale, limit, per, by, warn_at)))
+    if TYPE_CHECKING:  # the type of `blocking` cannot carry overloads
 
-    @overload
-    def update(
-        self, name: str, *, limit: Amount | None = None, per: BudgetPeriod | None = None, warn_at: Amount | None = None
-    ) -> BudgetSettings: ...
+        @overload
+        def update(
+            self,
+            name: str,
+            *,
+            limit: Amount | None = None,
+            per: BudgetPeriod | None = None,
+            warn_at: Amount | None = None,
+        ) -> BudgetSettings: ...
 
-    @overload
-    def update(self, name: str, *, key: Key, limit: Amount) -> BudgetKey: ...
+        @overload
+        def update(self, name: str, *, key: Key, limit: Amount) -> BudgetKey: ...
 
-    def update(
-        self,
-        name: str,
-        *,
-        key: Key = OMITTED,
-        limit: Amount | None = None,
-        per: BudgetPeriod | None = None,
-        warn_at: Amount | None = None,
-    ) -> BudgetSettings | BudgetKey:
-        """Change a budget's settings, or the limit of one key. See `BudgetsAPI.update`."""
-        return run_sync(_update(self._space, name, key, limit, per, warn_at))
+        def update(self, name: str, **changes: Any) -> Any: ...
 
-    def reset_limit(self, name: str, *, key: Key) -> BudgetKey:
-        """Remove a key's own limit, and return its balance. See `BudgetsAPI.reset_limit`."""
-        return run_sync(_set_key_limit(self._space, name, key, None))
-
-    def keys(
-        self, name: str, *, order: KeyOrder = "key", limit: int | None = None, at_cap: bool = False
-    ) -> list[BudgetKey]:
-        """Return the keys of a split budget. See `BudgetsAPI.keys`."""
-        return run_sync(_keys(self._space, name, order, limit, at_cap))
-
-    def spending(
-        self, name: str, *, by: str = "run", period: ReportPeriod = "current", run_id: str | None = None
-    ) -> SpendingReport:
-        """Return every row of a budget's spending. See `BudgetsAPI.spending`."""
-        return cast(SpendingReport, run_sync(spending.read_report(self._space, name, by, period, run_id)))
-
-    def delete(self, name: str) -> None:
-        """Delete a budget and its record of spending. See `BudgetsAPI.delete`."""
-        run_sync(resource_settings.delete(self._space, "budgets", name))
+    else:
+        update = blocking(BudgetsAPI.update)
 
 
 _ReserveResult = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget and the reserve response
 
 
-class _Budget:
-    """Shared implementation of the async and blocking budget handles."""
+class BudgetRef:
+    """A handle for using a budget from one run. Returned by `run.budget(name)`."""
 
     def __init__(self, space: Space, scope_id: str, name: str) -> None:
         self._space = space
         self.scope_id = scope_id
         self.name = name
+
+    async def reserve(self, *, amount: Amount, settle_by: Moment | None = None) -> BudgetReservation:
+        """Reserve money before spending it.
+
+        Args:
+            amount: The amount in major units.
+            settle_by: When the unsettled remainder is released automatically, as an RFC 3339 string or a timezone-aware
+                `datetime`. By default, the reservation lasts until it is settled or voided, or its run is deleted.
+
+        Raises:
+            BudgetExceededError: The available amount is less than `amount`.
+            NotFoundError: The budget does not exist.
+        """
+        return BudgetReservation(self._space, *await run_call(self._reserve(amount, settle_by), self._void_abandoned))
+
+    async def reservation(self, reservation_id: str) -> BudgetReservation:
+        """Look up a reservation by ID, such as one from the `resources` of an admitted task.
+
+        Raises:
+            NotFoundError: The budget does not exist, or does not list this reservation.
+        """
+        return BudgetReservation(self._space, *await run_call(self._reservation(reservation_id)))
+
+    async def status(self, *, key: Key = OMITTED) -> BudgetStatus:
+        """Return the budget's current balance and reservations.
+
+        Args:
+            key: Reads one key of a split budget: the tag's value, or the run's ID. Without it, the result has the sums
+                over all keys, and no `available`.
+
+        Raises:
+            ConfigError: `key` was given and the budget is not split.
+            NotFoundError: The budget does not exist.
+        """
+        return await run_call(self._status(key))
 
     async def _reserve(self, amount: Amount, settle_by: Moment | None) -> _ReserveResult:
         by = drop_none(settleBy=timestamps.to_rfc3339(settle_by, "settle_by"))
@@ -492,59 +497,12 @@ class _Budget:
         raise NotFoundError(f"budget {self.name!r} lists no reservation {reservation_id!r}; check the budget's name")
 
 
-class BudgetRef(_Budget):
-    """A handle for using a budget from one run. Returned by `run.budget(name)`."""
-
-    async def reserve(self, *, amount: Amount, settle_by: Moment | None = None) -> BudgetReservation:
-        """Reserve money before spending it.
-
-        Args:
-            amount: The amount in major units.
-            settle_by: When the unsettled remainder is released automatically, as an RFC 3339 string or a timezone-aware
-                `datetime`. By default, the reservation lasts until it is settled or voided, or its run is deleted.
-
-        Raises:
-            BudgetExceededError: The available amount is less than `amount`.
-            NotFoundError: The budget does not exist.
-        """
-        return BudgetReservation(self._space, *await run_async(self._reserve(amount, settle_by), self._void_abandoned))
-
-    async def reservation(self, reservation_id: str) -> BudgetReservation:
-        """Look up a reservation by ID, such as one from the `resources` of an admitted task.
-
-        Raises:
-            NotFoundError: The budget does not exist, or does not list this reservation.
-        """
-        return BudgetReservation(self._space, *await run_async(self._reservation(reservation_id)))
-
-    async def status(self, *, key: Key = OMITTED) -> BudgetStatus:
-        """Return the budget's current balance and reservations.
-
-        Args:
-            key: Reads one key of a split budget: the tag's value, or the run's ID. Without it, the result has the sums
-                over all keys, and no `available`.
-
-        Raises:
-            ConfigError: `key` was given and the budget is not split.
-            NotFoundError: The budget does not exist.
-        """
-        return await run_async(self._status(key))
-
-
-class BlockingBudgetRef(_Budget):
+class BlockingBudgetRef(Blocking[BudgetRef]):
     """Blocking version of `BudgetRef`."""
 
-    def reserve(self, *, amount: Amount, settle_by: Moment | None = None) -> BlockingBudgetReservation:
-        """Reserve money before spending it. See `BudgetRef.reserve`."""
-        return BlockingBudgetReservation(self._space, *run_sync(self._reserve(amount, settle_by), self._void_abandoned))
+    scope_id: str
+    name: str
 
-    def reservation(self, reservation_id: str) -> BlockingBudgetReservation:
-        """Look up a reservation by ID, such as one from the `resources` of an admitted task.
-
-        See `BudgetRef.reservation`.
-        """
-        return BlockingBudgetReservation(self._space, *run_sync(self._reservation(reservation_id)))
-
-    def status(self, *, key: Key = OMITTED) -> BudgetStatus:
-        """Return the budget's current balance and reservations. See `BudgetRef.status`."""
-        return run_sync(self._status(key))
+    reserve = blocking(BudgetRef.reserve, BlockingBudgetReservation)
+    reservation = blocking(BudgetRef.reservation, BlockingBudgetReservation)
+    status = blocking(BudgetRef.status)

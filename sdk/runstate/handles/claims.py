@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
 from typing import Any, Literal, TypedDict, cast, overload
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._core.runtime.threads import invoke, is_async
 from runstate._core.session.session import Space
@@ -127,7 +127,7 @@ class ClaimRef:
         """
         request = claim_target(self._space, self.scope_id, self.key)
         call = acquire(self._space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
-        return ClaimLease(await run_async(call, release_in_background))
+        return ClaimLease(await run_call(call, release_in_background))
 
     async def try_acquire(
         self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
@@ -208,37 +208,28 @@ class BlockingClaimLease(BlockingLease):
         self.key: str = acquisition.response["key"]
 
 
-class BlockingClaimRef:
+def _blocking_lease(lease: ClaimLease) -> BlockingClaimLease:
+    return BlockingClaimLease(lease._acquisition)
+
+
+def _blocking_attempt(attempt: Acquired | Busy) -> BlockingAcquired | Busy:
+    if attempt["kind"] != "acquired":
+        return attempt
+    return {"kind": "acquired", "lease": _blocking_lease(attempt["lease"])}
+
+
+class BlockingClaimRef(Blocking[ClaimRef]):
     """Blocking version of `ClaimRef`. As a context manager, it acquires the claim without waiting."""
 
-    def __init__(self, space: Space, scope_id: str, key: str) -> None:
-        self._space = space
+    scope_id: str
+    key: str
+
+    def __init__(self, handle: ClaimRef) -> None:
+        super().__init__(handle)
         self._entered = ContextStack[BlockingClaimLease]()
-        self.scope_id = scope_id
-        self.key = key
 
-    def acquire(
-        self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
-    ) -> BlockingClaimLease:
-        """Acquire the claim. See `ClaimRef.acquire`."""
-        request = claim_target(self._space, self.scope_id, self.key)
-        call = acquire(self._space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
-        return BlockingClaimLease(run_sync(call, release_in_background))
-
-    def try_acquire(
-        self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
-    ) -> BlockingAcquired | Busy:
-        """Acquire the claim like `acquire`, but return a result instead of raising `ConflictError` if it is held.
-
-        See `ClaimRef.try_acquire`.
-        """
-        try:
-            lease = self.acquire(lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
-        except ConflictError as error:
-            if error.code != "CLAIM_HELD":
-                raise
-            return {"kind": "busy"}
-        return {"kind": "acquired", "lease": lease}
+    acquire = blocking(ClaimRef.acquire, _blocking_lease)
+    try_acquire = blocking(ClaimRef.try_acquire, _blocking_attempt)
 
     def run[T](
         self,
@@ -257,8 +248,9 @@ class BlockingClaimRef:
             LeaseLostError: The lease was lost before `fn` returned.
         """
         if is_async(fn):
-            ref, function = ClaimRef(self._space, self.scope_id, self.key), cast(Callable[[Any], Awaitable[T]], fn)
-            return run_coroutine(ref.run(function, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms))
+            function = cast(Callable[[Any], Awaitable[T]], fn)
+            running = self._handle.run(function, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
+            return run_coroutine(running)
         with self.acquire(lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms) as lease:
             return cast(T, resolve_awaitable(fn(lease)))
 
@@ -269,6 +261,3 @@ class BlockingClaimRef:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._entered.pop().__exit__(kind, error, traceback)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._space, self.scope_id, self.key)

@@ -151,13 +151,13 @@ class BlockingHandles:
     def _bind(self, space: Space, *, owner: bool) -> None:
         self._space = space
         self._owner = owner
-        self.scopes = BlockingScopesAPI(space)
-        self.budgets = BlockingBudgetsAPI(space)
-        self.diagnostics = BlockingDiagnosticsAPI(space)
-        self.mailboxes = BlockingMailboxesAPI(space)
-        self.pools = BlockingPoolsAPI(space)
-        self.quotas = BlockingQuotasAPI(space)
-        self.work_limits = BlockingWorkLimitsAPI(space)
+        self.scopes = BlockingScopesAPI(ScopesAPI(space))
+        self.budgets = BlockingBudgetsAPI(BudgetsAPI(space))
+        self.diagnostics = BlockingDiagnosticsAPI(DiagnosticsAPI(space))
+        self.mailboxes = BlockingMailboxesAPI(MailboxesAPI(space))
+        self.pools = BlockingPoolsAPI(PoolsAPI(space))
+        self.quotas = BlockingQuotasAPI(QuotasAPI(space))
+        self.work_limits = BlockingWorkLimitsAPI(WorkLimitsAPI(space))
 
     @property
     def space_id(self) -> str:
@@ -171,7 +171,7 @@ class BlockingHandles:
 
     def scope(self, scope_id: str) -> BlockingScopeHandle:
         """Return a handle for the run with this ID, without sending a request."""
-        return BlockingScopeHandle(self._space, scope_id)
+        return BlockingScopeHandle(ScopeHandle(self._space, scope_id))
 
     def with_space(self, space_id: str) -> Self:
         """Return a client for another space that shares this client's identity and connections.

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.values import timestamps
@@ -80,12 +80,46 @@ class GroupStatus(_GroupFields, total=False):
     name: str
 
 
-class _Groups:
-    """Shared implementation of `GroupsAPI` and `BlockingGroupsAPI`."""
+class GroupsAPI:
+    """Creates and looks up task groups. Available as `run.groups`."""
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
         self.scope_id = scope_id
+
+    async def create(
+        self,
+        *,
+        mailbox: str,
+        condition: Condition,
+        threshold: int | None = None,
+        expected_members: int | None = None,
+        deadline: Moment | None = None,
+        parent_scope_id: str | None = None,
+    ) -> GroupHandle:
+        """Create a task group.
+
+        The cluster can decide that all tasks have ended, or that too few remain to reach the threshold, only after the
+        group is closed. A group is closed by `GroupHandle.close`, or when it has `expected_members` tasks.
+
+        Args:
+            mailbox: The name of the queue that delivers the group's tasks.
+            condition: When the group is finalized: `FIRST_ACCEPTED` (one result is accepted), `N_ACCEPTED` (`threshold`
+                results are accepted) or `ALL_TERMINAL` (all tasks have ended).
+            threshold: The number of accepted results that `N_ACCEPTED` requires.
+            expected_members: The number of tasks at which the group closes automatically.
+            deadline: When the group fails unless it is finalized, as an RFC 3339 string or a timezone-aware `datetime`.
+            parent_scope_id: The parent of the group's run. Defaults to this run.
+
+        Raises:
+            NotFoundError: The queue does not exist.
+        """
+        call = self._create(mailbox, condition, threshold, expected_members, deadline, parent_scope_id)
+        return GroupHandle(self._space, await run_call(call))
+
+    def by_id(self, group_id: str) -> GroupHandle:
+        """Return a handle for the group with this ID, without sending a request."""
+        return GroupHandle(self._space, group_id)
 
     async def _create(
         self,
@@ -107,12 +141,89 @@ class _Groups:
         return str((await self._space.request("POST", "/task-groups", body)).body["groupId"])
 
 
-class _Group:
-    """Shared implementation of the async and blocking group handles."""
+class GroupHandle:
+    """A handle for one task group.
+
+    Attributes:
+        id: The group's ID. Pass it to `run.groups.by_id` to get the handle again after a restart.
+    """
 
     def __init__(self, space: Space, group_id: str) -> None:
         self._space = space
         self.id = group_id
+
+    async def submit(
+        self,
+        input: Any,
+        *,
+        key: str,
+        deadline: Moment | None = None,
+        requirements: TaskRequirements | None = None,
+        work_limit: str | None = None,
+        priority: int | None = None,
+        delay_seconds: int | None = None,
+    ) -> TaskTicket:
+        """Submit a task to the group. Submitting the same `key` again returns the existing task.
+
+        The arguments are those of `MailboxRef.submit`.
+
+        Raises:
+            ConflictError: The group is closed.
+        """
+        more = {
+            "requirements": requirements,
+            "workLimit": work_limit,
+            "priority": priority,
+            "delaySeconds": delay_seconds,
+        }
+        return TaskTicket(self._space, await run_call(self._submit(input, key, deadline, **more)))
+
+    async def accept(self, task_id: str) -> GroupStatus:
+        """Accept a task's result, so that it counts towards the group's condition, and return the group's status.
+
+        Raises:
+            ConflictError: The task has not succeeded, or was already rejected.
+        """
+        return await run_call(self._record_verdict(task_id, "accept"))
+
+    async def reject(self, task_id: str) -> GroupStatus:
+        """Reject a task's result, and return the group's status.
+
+        Raises:
+            ConflictError: The task has not ended, or was already accepted.
+        """
+        return await run_call(self._record_verdict(task_id, "reject"))
+
+    async def join_task(self, task_id: str) -> GroupStatus:
+        """Add an existing task to the group, and return the group's status. Finalizing the group does not cancel it."""
+        return await run_call(self._post("join-task", taskId=task_id))
+
+    async def close(self) -> GroupStatus:
+        """Close the group to new tasks, and return its status. Does nothing if it is already closed or finalized."""
+        return await run_call(self._post("close"), shield=True)
+
+    async def seal(self) -> GroupStatus:
+        """Close the group like `close`, but fail if it is already finalized.
+
+        Raises:
+            ConflictError: The group is already finalized.
+        """
+        return await run_call(self._post("seal"))
+
+    async def status(self) -> GroupStatus:
+        """Return the group's current status."""
+        return await run_call(self._fetch_status())
+
+    async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> GroupDecision:
+        """Wait until the group is finalized, and return its outcome.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The group was not finalized within `timeout_ms`. Its tasks continue.
+        """
+        return await run_call(self._wait(timeout_ms))
 
     async def _submit(self, task_input: Any, key: str, deadline: Moment | None, **more: Any) -> str:
         body = {
@@ -151,194 +262,25 @@ class _Group:
         return f"<{type(self).__name__} {self.id}>"
 
 
-class GroupsAPI(_Groups):
-    """Creates and looks up task groups. Available as `run.groups`."""
-
-    async def create(
-        self,
-        *,
-        mailbox: str,
-        condition: Condition,
-        threshold: int | None = None,
-        expected_members: int | None = None,
-        deadline: Moment | None = None,
-        parent_scope_id: str | None = None,
-    ) -> GroupHandle:
-        """Create a task group.
-
-        The cluster can decide that all tasks have ended, or that too few remain to reach the threshold, only after the
-        group is closed. A group is closed by `GroupHandle.close`, or when it has `expected_members` tasks.
-
-        Args:
-            mailbox: The name of the queue that delivers the group's tasks.
-            condition: When the group is finalized: `FIRST_ACCEPTED` (one result is accepted), `N_ACCEPTED` (`threshold`
-                results are accepted) or `ALL_TERMINAL` (all tasks have ended).
-            threshold: The number of accepted results that `N_ACCEPTED` requires.
-            expected_members: The number of tasks at which the group closes automatically.
-            deadline: When the group fails unless it is finalized, as an RFC 3339 string or a timezone-aware `datetime`.
-            parent_scope_id: The parent of the group's run. Defaults to this run.
-
-        Raises:
-            NotFoundError: The queue does not exist.
-        """
-        call = self._create(mailbox, condition, threshold, expected_members, deadline, parent_scope_id)
-        return GroupHandle(self._space, await run_async(call))
-
-    def by_id(self, group_id: str) -> GroupHandle:
-        """Return a handle for the group with this ID, without sending a request."""
-        return GroupHandle(self._space, group_id)
-
-
-class GroupHandle(_Group):
-    """A handle for one task group.
-
-    Attributes:
-        id: The group's ID. Pass it to `run.groups.by_id` to get the handle again after a restart.
-    """
-
-    async def submit(
-        self,
-        input: Any,
-        *,
-        key: str,
-        deadline: Moment | None = None,
-        requirements: TaskRequirements | None = None,
-        work_limit: str | None = None,
-        priority: int | None = None,
-        delay_seconds: int | None = None,
-    ) -> TaskTicket:
-        """Submit a task to the group. Submitting the same `key` again returns the existing task.
-
-        The arguments are those of `MailboxRef.submit`.
-
-        Raises:
-            ConflictError: The group is closed.
-        """
-        more = {
-            "requirements": requirements,
-            "workLimit": work_limit,
-            "priority": priority,
-            "delaySeconds": delay_seconds,
-        }
-        return TaskTicket(self._space, await run_async(self._submit(input, key, deadline, **more)))
-
-    async def accept(self, task_id: str) -> GroupStatus:
-        """Accept a task's result, so that it counts towards the group's condition, and return the group's status.
-
-        Raises:
-            ConflictError: The task has not succeeded, or was already rejected.
-        """
-        return await run_async(self._record_verdict(task_id, "accept"))
-
-    async def reject(self, task_id: str) -> GroupStatus:
-        """Reject a task's result, and return the group's status.
-
-        Raises:
-            ConflictError: The task has not ended, or was already accepted.
-        """
-        return await run_async(self._record_verdict(task_id, "reject"))
-
-    async def join_task(self, task_id: str) -> GroupStatus:
-        """Add an existing task to the group, and return the group's status. Finalizing the group does not cancel it."""
-        return await run_async(self._post("join-task", taskId=task_id))
-
-    async def close(self) -> GroupStatus:
-        """Close the group to new tasks, and return its status. Does nothing if it is already closed or finalized."""
-        return await run_async(self._post("close"), shield=True)
-
-    async def seal(self) -> GroupStatus:
-        """Close the group like `close`, but fail if it is already finalized.
-
-        Raises:
-            ConflictError: The group is already finalized.
-        """
-        return await run_async(self._post("seal"))
-
-    async def status(self) -> GroupStatus:
-        """Return the group's current status."""
-        return await run_async(self._fetch_status())
-
-    async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> GroupDecision:
-        """Wait until the group is finalized, and return its outcome.
-
-        Args:
-            timeout_ms: The maximum time to wait, in milliseconds.
-
-        Raises:
-            TimeoutError: The group was not finalized within `timeout_ms`. Its tasks continue.
-        """
-        return await run_async(self._wait(timeout_ms))
-
-
-class BlockingGroupsAPI(_Groups):
-    """Blocking version of `GroupsAPI`."""
-
-    def create(
-        self,
-        *,
-        mailbox: str,
-        condition: Condition,
-        threshold: int | None = None,
-        expected_members: int | None = None,
-        deadline: Moment | None = None,
-        parent_scope_id: str | None = None,
-    ) -> BlockingGroupHandle:
-        """Create a task group. See `GroupsAPI.create`."""
-        call = self._create(mailbox, condition, threshold, expected_members, deadline, parent_scope_id)
-        return BlockingGroupHandle(self._space, run_sync(call))
-
-    def by_id(self, group_id: str) -> BlockingGroupHandle:
-        """Return a handle for the group with this ID, without sending a request. See `GroupsAPI.by_id`."""
-        return BlockingGroupHandle(self._space, group_id)
-
-
-class BlockingGroupHandle(_Group):
+class BlockingGroupHandle(Blocking[GroupHandle]):
     """Blocking version of `GroupHandle`."""
 
-    def submit(
-        self,
-        input: Any,
-        *,
-        key: str,
-        deadline: Moment | None = None,
-        requirements: TaskRequirements | None = None,
-        work_limit: str | None = None,
-        priority: int | None = None,
-        delay_seconds: int | None = None,
-    ) -> BlockingTaskTicket:
-        """Submit a task to the group. See `GroupHandle.submit`."""
-        more = {
-            "requirements": requirements,
-            "workLimit": work_limit,
-            "priority": priority,
-            "delaySeconds": delay_seconds,
-        }
-        return BlockingTaskTicket(self._space, run_sync(self._submit(input, key, deadline, **more)))
+    id: str
 
-    def accept(self, task_id: str) -> GroupStatus:
-        """Accept a task's result, so that it counts towards the group's condition. See `GroupHandle.accept`."""
-        return run_sync(self._record_verdict(task_id, "accept"))
+    submit = blocking(GroupHandle.submit, BlockingTaskTicket)
+    accept = blocking(GroupHandle.accept)
+    reject = blocking(GroupHandle.reject)
+    join_task = blocking(GroupHandle.join_task)
+    close = blocking(GroupHandle.close)
+    seal = blocking(GroupHandle.seal)
+    status = blocking(GroupHandle.status)
+    wait = blocking(GroupHandle.wait)
 
-    def reject(self, task_id: str) -> GroupStatus:
-        """Reject a task's result. See `GroupHandle.reject`."""
-        return run_sync(self._record_verdict(task_id, "reject"))
 
-    def join_task(self, task_id: str) -> GroupStatus:
-        """Add an existing task to the group. See `GroupHandle.join_task`."""
-        return run_sync(self._post("join-task", taskId=task_id))
+class BlockingGroupsAPI(Blocking[GroupsAPI]):
+    """Blocking version of `GroupsAPI`."""
 
-    def close(self) -> GroupStatus:
-        """Close the group to new tasks. See `GroupHandle.close`."""
-        return run_sync(self._post("close"), shield=True)
+    scope_id: str
 
-    def seal(self) -> GroupStatus:
-        """Close the group like `close`, but fail if it is already finalized. See `GroupHandle.seal`."""
-        return run_sync(self._post("seal"))
-
-    def status(self) -> GroupStatus:
-        """Return the group's current status. See `GroupHandle.status`."""
-        return run_sync(self._fetch_status())
-
-    def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> GroupDecision:
-        """Wait until the group is finalized, and return its outcome. See `GroupHandle.wait`."""
-        return run_sync(self._wait(timeout_ms))
+    create = blocking(GroupsAPI.create, BlockingGroupHandle)
+    by_id = blocking(GroupsAPI.by_id, BlockingGroupHandle)

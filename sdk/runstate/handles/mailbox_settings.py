@@ -6,7 +6,7 @@ from typing import Any, Literal, TypedDict, cast
 
 from runstate._core.resources import resource_settings
 from runstate._core.resources.lookup import Resource, put_by_name
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate.errors import ConflictError
@@ -121,7 +121,7 @@ class MailboxesAPI:
             deadLetter=dead_letter,
             requirements=requirements,
         )
-        return await run_async(call)
+        return await run_call(call)
 
     async def update(
         self,
@@ -150,7 +150,7 @@ class MailboxesAPI:
             deadLetter=dead_letter,
             requirements=requirements,
         )
-        return await run_async(call)
+        return await run_call(call)
 
     async def pause(self, name: str) -> MailboxSettings:
         """Stop delivering from a queue in all runs, and return its settings.
@@ -161,69 +161,17 @@ class MailboxesAPI:
         Raises:
             NotFoundError: The queue does not exist.
         """
-        return queue_settings(await run_async(resource_settings.set_paused(self._space, name, paused=True)))
+        return queue_settings(await run_call(resource_settings.set_paused(self._space, name, paused=True)))
 
     async def resume(self, name: str) -> MailboxSettings:
         """Resume a paused queue, and return its settings. The requirements and errors are those of `pause`."""
-        return queue_settings(await run_async(resource_settings.set_paused(self._space, name, paused=False)))
+        return queue_settings(await run_call(resource_settings.set_paused(self._space, name, paused=False)))
 
 
-class BlockingMailboxesAPI:
+class BlockingMailboxesAPI(Blocking[MailboxesAPI]):
     """Blocking version of `MailboxesAPI`."""
 
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    def ensure(
-        self,
-        name: str,
-        *,
-        mode: Mode | None = None,
-        backlog_limit: int | None = None,
-        max_attempts: int | None = None,
-        retry_delay_seconds: int | None = None,
-        dead_letter: bool | None = None,
-        requirements: TaskRequirements | None = None,
-    ) -> MailboxSettings:
-        """Create a queue if it does not exist, and return its settings. See `MailboxesAPI.ensure`."""
-        call = _ensure(
-            self._space,
-            name,
-            mode,
-            backlogLimit=backlog_limit,
-            maxAttempts=max_attempts,
-            retryDelaySeconds=retry_delay_seconds,
-            deadLetter=dead_letter,
-            requirements=requirements,
-        )
-        return run_sync(call)
-
-    def update(
-        self,
-        name: str,
-        *,
-        backlog_limit: int | None = None,
-        max_attempts: int | None = None,
-        retry_delay_seconds: int | None = None,
-        dead_letter: bool | None = None,
-        requirements: TaskRequirements | None = None,
-    ) -> MailboxSettings:
-        """Change the given settings of a queue, and return its settings. See `MailboxesAPI.update`."""
-        call = _update(
-            self._space,
-            name,
-            backlogLimit=backlog_limit,
-            maxAttempts=max_attempts,
-            retryDelaySeconds=retry_delay_seconds,
-            deadLetter=dead_letter,
-            requirements=requirements,
-        )
-        return run_sync(call)
-
-    def pause(self, name: str) -> MailboxSettings:
-        """Stop delivering from a queue in all runs, and return its settings. See `MailboxesAPI.pause`."""
-        return queue_settings(run_sync(resource_settings.set_paused(self._space, name, paused=True)))
-
-    def resume(self, name: str) -> MailboxSettings:
-        """Resume a paused queue, and return its settings. See `MailboxesAPI.resume`."""
-        return queue_settings(run_sync(resource_settings.set_paused(self._space, name, paused=False)))
+    ensure = blocking(MailboxesAPI.ensure)
+    update = blocking(MailboxesAPI.update)
+    pause = blocking(MailboxesAPI.pause)
+    resume = blocking(MailboxesAPI.resume)

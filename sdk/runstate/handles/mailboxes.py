@@ -21,7 +21,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypedDict, cast
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.runtime.shutdown import Event
 from runstate._core.runtime.sync_bridge import run_coroutine
 from runstate._core.session.session import Space
@@ -51,8 +51,11 @@ class Sent(TypedDict):
     created: bool
 
 
-class _Mailbox:
-    """Shared implementation of the async and blocking queue handles. Its coroutines run on the private loop."""
+class MailboxRef:
+    """A handle for using a queue from one run. Returned by `run.mailbox(name)`.
+
+    Its methods raise `NotFoundError` if the queue does not exist. Create it with `MailboxesAPI.ensure`.
+    """
 
     def __init__(self, space: Space, scope_id: str, name: str | None = None, mailbox_id: str | None = None) -> None:
         """Pass either `name` or `mailbox_id`."""
@@ -60,51 +63,6 @@ class _Mailbox:
         self._name = name
         self._id = mailbox_id
         self.scope_id = scope_id
-
-    async def _resolve_id(self) -> str:
-        return self._id if self._id is not None else await mailbox_id(self._space, str(self._name))
-
-    async def _send(self, data: Any, deadline: Moment | None, **more: Any) -> Sent:
-        more["deadline"] = timestamps.to_rfc3339(deadline, "deadline")
-        body = {"scopeId": self.scope_id, "payload": data, **drop_none(**more)}
-        path = f"/mailboxes/{quote_segment(await self._resolve_id())}/messages"
-        return cast(Sent, (await self._space.request("POST", path, body)).body)
-
-    async def _submit(self, task_input: Any, key: str, deadline: Moment | None, **more: Any) -> str:
-        body = {
-            "scopeId": self.scope_id,
-            "mailboxId": await self._resolve_id(),
-            "taskKey": key,
-            "input": task_input,
-            **drop_none(deadline=timestamps.to_rfc3339(deadline, "deadline"), **more),
-        }
-        return str((await self._space.request("POST", "/tasks", body)).body["taskId"])
-
-    async def _receive(
-        self, admission: bool, lease_seconds: int | None, wait_ms: float, descendants: bool
-    ) -> LeasedMessage | None:
-        return await receive(await self._locate(admission, lease_seconds, wait_ms, descendants))
-
-    async def _locate(self, admission: bool, lease_seconds: int | None, wait_ms: float, descendants: bool) -> Source:
-        queue_id = await self._resolve_id()
-        return Source(self._space.pin(), self.scope_id, queue_id, admission, lease_seconds, wait_ms, descendants)
-
-    async def _fetch_status(self) -> MailboxStatus:
-        path = f"/mailboxes/{quote_segment(await self._resolve_id())}"
-        return cast(MailboxStatus, queue_settings((await self._space.request("GET", path)).body))
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._space, self.scope_id, self._name, self._id)
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._name or self._id!r}>"
-
-
-class MailboxRef(_Mailbox):
-    """A handle for using a queue from one run. Returned by `run.mailbox(name)`.
-
-    Its methods raise `NotFoundError` if the queue does not exist. Create it with `MailboxesAPI.ensure`.
-    """
 
     async def send(
         self,
@@ -130,7 +88,7 @@ class MailboxRef(_Mailbox):
             StoppedError: The run has ended.
         """
         call = self._send(data, deadline, workKey=work_key, priority=priority, delaySeconds=delay_seconds)
-        return await run_async(call)
+        return await run_call(call)
 
     async def submit(
         self,
@@ -171,11 +129,11 @@ class MailboxRef(_Mailbox):
             priority=priority,
             delaySeconds=delay_seconds,
         )
-        return TaskTicket(self._space, await run_async(call))
+        return TaskTicket(self._space, await run_call(call))
 
     async def status(self) -> MailboxStatus:
         """Return the queue's settings and its counts across all runs."""
-        return await run_async(self._fetch_status())
+        return await run_call(self._fetch_status())
 
     async def receive(
         self, *, wait_ms: float = 0, lease_seconds: int | None = None, include_descendants: bool = False
@@ -195,7 +153,7 @@ class MailboxRef(_Mailbox):
             StoppedError: The run has ended.
         """
         call = self._receive(False, lease_seconds, wait_ms, include_descendants)
-        received = await run_async(call, return_abandoned)
+        received = await run_call(call, return_abandoned)
         return None if received is None else Delivery(received)
 
     async def admit(
@@ -209,7 +167,7 @@ class MailboxRef(_Mailbox):
             The task and its delivery, or `None` if no task could start within `wait_ms`.
         """
         call = self._receive(True, lease_seconds, wait_ms, include_descendants)
-        received = await run_async(call, return_abandoned)
+        received = await run_call(call, return_abandoned)
         if received is None:
             return None
         return AdmittedWork(TaskTicket(self._space, received.message["taskId"]), Delivery(received))
@@ -259,70 +217,65 @@ class MailboxRef(_Mailbox):
         )
         await consumer.run(stop_event, shutdown_timeout)
 
+    async def _resolve_id(self) -> str:
+        return self._id if self._id is not None else await mailbox_id(self._space, str(self._name))
 
-class BlockingMailboxRef(_Mailbox):
+    async def _send(self, data: Any, deadline: Moment | None, **more: Any) -> Sent:
+        more["deadline"] = timestamps.to_rfc3339(deadline, "deadline")
+        body = {"scopeId": self.scope_id, "payload": data, **drop_none(**more)}
+        path = f"/mailboxes/{quote_segment(await self._resolve_id())}/messages"
+        return cast(Sent, (await self._space.request("POST", path, body)).body)
+
+    async def _submit(self, task_input: Any, key: str, deadline: Moment | None, **more: Any) -> str:
+        body = {
+            "scopeId": self.scope_id,
+            "mailboxId": await self._resolve_id(),
+            "taskKey": key,
+            "input": task_input,
+            **drop_none(deadline=timestamps.to_rfc3339(deadline, "deadline"), **more),
+        }
+        return str((await self._space.request("POST", "/tasks", body)).body["taskId"])
+
+    async def _receive(
+        self, admission: bool, lease_seconds: int | None, wait_ms: float, descendants: bool
+    ) -> LeasedMessage | None:
+        return await receive(await self._locate(admission, lease_seconds, wait_ms, descendants))
+
+    async def _locate(self, admission: bool, lease_seconds: int | None, wait_ms: float, descendants: bool) -> Source:
+        queue_id = await self._resolve_id()
+        return Source(self._space.pin(), self.scope_id, queue_id, admission, lease_seconds, wait_ms, descendants)
+
+    async def _fetch_status(self) -> MailboxStatus:
+        path = f"/mailboxes/{quote_segment(await self._resolve_id())}"
+        return cast(MailboxStatus, queue_settings((await self._space.request("GET", path)).body))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._space, self.scope_id, self._name, self._id)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name or self._id!r}>"
+
+
+def _blocking_delivery(delivery: Delivery | None) -> BlockingDelivery | None:
+    return None if delivery is None else BlockingDelivery(delivery._received)
+
+
+def _blocking_work(work: AdmittedWork | None) -> BlockingAdmittedWork | None:
+    if work is None:
+        return None
+    return BlockingAdmittedWork(BlockingTaskTicket(work.task), BlockingDelivery(work.delivery._received))
+
+
+class BlockingMailboxRef(Blocking[MailboxRef]):
     """Blocking version of `MailboxRef`."""
 
-    def send(
-        self,
-        data: Any,
-        *,
-        work_key: str | None = None,
-        deadline: Moment | None = None,
-        priority: int | None = None,
-        delay_seconds: int | None = None,
-    ) -> Sent:
-        """Send a message. See `MailboxRef.send`."""
-        return run_sync(self._send(data, deadline, workKey=work_key, priority=priority, delaySeconds=delay_seconds))
+    scope_id: str
 
-    def submit(
-        self,
-        input: Any,
-        *,
-        key: str,
-        deadline: Moment | None = None,
-        subscriber_id: str | None = None,
-        requirements: TaskRequirements | None = None,
-        work_limit: str | None = None,
-        priority: int | None = None,
-        delay_seconds: int | None = None,
-    ) -> BlockingTaskTicket:
-        """Submit a task, and return a handle for reading its result. See `MailboxRef.submit`."""
-        call = self._submit(
-            input,
-            key,
-            deadline,
-            subscriberId=subscriber_id,
-            requirements=requirements,
-            workLimit=work_limit,
-            priority=priority,
-            delaySeconds=delay_seconds,
-        )
-        return BlockingTaskTicket(self._space, run_sync(call))
-
-    def status(self) -> MailboxStatus:
-        """Return the queue's settings and its counts across all runs. See `MailboxRef.status`."""
-        return run_sync(self._fetch_status())
-
-    def receive(
-        self, *, wait_ms: float = 0, lease_seconds: int | None = None, include_descendants: bool = False
-    ) -> BlockingDelivery | None:
-        """Lease the next message or task of this run. See `MailboxRef.receive`."""
-        received = run_sync(self._receive(False, lease_seconds, wait_ms, include_descendants), return_abandoned)
-        return None if received is None else BlockingDelivery(received)
-
-    def admit(
-        self, *, lease_seconds: int | None = None, wait_ms: float = 0, include_descendants: bool = False
-    ) -> BlockingAdmittedWork | None:
-        """Lease the next task whose required resources are available, and acquire them atomically.
-
-        See `MailboxRef.admit`.
-        """
-        received = run_sync(self._receive(True, lease_seconds, wait_ms, include_descendants), return_abandoned)
-        if received is None:
-            return None
-        task = BlockingTaskTicket(self._space, received.message["taskId"])
-        return BlockingAdmittedWork(task, BlockingDelivery(received))
+    send = blocking(MailboxRef.send)
+    submit = blocking(MailboxRef.submit, BlockingTaskTicket)
+    status = blocking(MailboxRef.status)
+    receive = blocking(MailboxRef.receive, _blocking_delivery)
+    admit = blocking(MailboxRef.admit, _blocking_work)
 
     def consume(
         self,
@@ -344,8 +297,9 @@ class BlockingMailboxRef(_Mailbox):
         must check `delivery.signal`. An async handler runs on an event loop in this thread and receives a `Delivery`.
         If a synchronous handler returns an awaitable, as a lambda around an async function does, that loop awaits it.
         """
-        locate = partial(self._locate, admit, lease_seconds, wait_ms, include_descendants)
+        mailbox = self._handle
+        locate = partial(mailbox._locate, admit, lease_seconds, wait_ms, include_descendants)
         consumer = BlockingMailboxConsumer(
-            self._name or str(self._id), concurrency, locate, handler, on_error, reuse_threads=reuse_threads
+            mailbox._name or str(mailbox._id), concurrency, locate, handler, on_error, reuse_threads=reuse_threads
         )
         run_coroutine(consumer.run(stop_event, shutdown_timeout))

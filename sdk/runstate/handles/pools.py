@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, cast, overloa
 
 from runstate._core.resources import resource_settings
 from runstate._core.resources.lookup import OMITTED, Key, ResourceRef
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._core.runtime.threads import invoke, is_async
 from runstate._core.session.session import Space
@@ -95,7 +95,7 @@ class PoolsAPI:
             ConflictError: The pool exists with a different capacity.
             AuthError: The pool does not exist, and the API key lacks the `resource_config` permission.
         """
-        return await run_async(ensure_pool(self._space, name, capacity))
+        return await run_call(ensure_pool(self._space, name, capacity))
 
     async def update(self, name: str, *, capacity: int) -> PoolSettings:
         """Change the number of slots for all workers at once, and return the pool's settings.
@@ -105,7 +105,7 @@ class PoolsAPI:
         Raises:
             NotFoundError: The pool does not exist.
         """
-        return await run_async(_update(self._space, name, capacity))
+        return await run_call(_update(self._space, name, capacity))
 
     async def delete(self, name: str) -> None:
         """Delete a pool. Requires the `resource_config` permission.
@@ -114,7 +114,7 @@ class PoolsAPI:
             ConflictError: A client holds or waits for slots, or a queue or an unfinished job requires the pool.
             NotFoundError: The pool does not exist.
         """
-        await run_async(resource_settings.delete(self._space, "permits", name))
+        await run_call(resource_settings.delete(self._space, "permits", name))
 
 
 class PoolLease(AsyncLease):
@@ -170,7 +170,7 @@ class PoolRef:
             StoppedError: The run has ended.
         """
         call = _acquire(self._space, self.scope_id, self._pool.with_key(key), units, lease_seconds, wait, timeout_ms)
-        return PoolLease(await run_async(call, release_in_background))
+        return PoolLease(await run_call(call, release_in_background))
 
     async def try_acquire(
         self, *, units: int = 1, key: Key = OMITTED, lease_seconds: int | None = None
@@ -220,7 +220,7 @@ class PoolRef:
 
     async def status(self, *, key: Key = OMITTED) -> PoolStatus:
         """Return the pool's capacity, usage and current holders, or those of one `key`."""
-        return await run_async(_status(self._space, self._pool.with_key(key)))
+        return await run_call(_status(self._space, self._pool.with_key(key)))
 
     async def __aenter__(self) -> PoolLease:
         return await self._entered.push(await self.acquire()).__aenter__()
@@ -234,23 +234,12 @@ class PoolRef:
         return type(self), (self._space, self.scope_id, self._pool)
 
 
-class BlockingPoolsAPI:
+class BlockingPoolsAPI(Blocking[PoolsAPI]):
     """Blocking version of `PoolsAPI`."""
 
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    def ensure(self, name: str, *, capacity: int) -> PoolSettings:
-        """Create a pool if it does not exist, and return its settings. See `PoolsAPI.ensure`."""
-        return run_sync(ensure_pool(self._space, name, capacity))
-
-    def update(self, name: str, *, capacity: int) -> PoolSettings:
-        """Change the number of slots, and return the pool's settings. See `PoolsAPI.update`."""
-        return run_sync(_update(self._space, name, capacity))
-
-    def delete(self, name: str) -> None:
-        """Delete a pool. See `PoolsAPI.delete`."""
-        run_sync(resource_settings.delete(self._space, "permits", name))
+    ensure = blocking(PoolsAPI.ensure)
+    update = blocking(PoolsAPI.update)
+    delete = blocking(PoolsAPI.delete)
 
 
 class BlockingPoolLease(BlockingLease):
@@ -262,39 +251,28 @@ class BlockingPoolLease(BlockingLease):
         self.units: int = acquisition.response["units"]
 
 
-class BlockingPoolRef:
+def _blocking_lease(lease: PoolLease) -> BlockingPoolLease:
+    return BlockingPoolLease(lease._acquisition)
+
+
+def _blocking_attempt(attempt: Acquired | Full) -> BlockingAcquired | Full:
+    if attempt["kind"] != "acquired":
+        return attempt
+    return {"kind": "acquired", "lease": _blocking_lease(attempt["lease"])}
+
+
+class BlockingPoolRef(Blocking[PoolRef]):
     """Blocking version of `PoolRef`. As a context manager, it waits for one slot."""
 
-    def __init__(self, space: Space, scope_id: str, pool: ResourceRef) -> None:
-        self._space = space
-        self._pool = pool
+    scope_id: str
+
+    def __init__(self, handle: PoolRef) -> None:
+        super().__init__(handle)
         self._entered = ContextStack[BlockingPoolLease]()
-        self.scope_id = scope_id
 
-    def acquire(
-        self,
-        *,
-        units: int = 1,
-        key: Key = OMITTED,
-        lease_seconds: int | None = None,
-        wait: bool = True,
-        timeout_ms: float = TIMEOUT_MS,
-    ) -> BlockingPoolLease:
-        """Acquire slots. See `PoolRef.acquire`."""
-        call = _acquire(self._space, self.scope_id, self._pool.with_key(key), units, lease_seconds, wait, timeout_ms)
-        return BlockingPoolLease(run_sync(call, release_in_background))
-
-    def try_acquire(
-        self, *, units: int = 1, key: Key = OMITTED, lease_seconds: int | None = None
-    ) -> BlockingAcquired | Full:
-        """Acquire slots if they are available now. See `PoolRef.try_acquire`."""
-        try:
-            lease = self.acquire(units=units, key=key, lease_seconds=lease_seconds, wait=False)
-        except ConflictError as error:
-            if error.code != "CAPACITY_UNAVAILABLE":
-                raise
-            return {"kind": "capacity-unavailable"}
-        return {"kind": "acquired", "lease": lease}
+    acquire = blocking(PoolRef.acquire, _blocking_lease)
+    try_acquire = blocking(PoolRef.try_acquire, _blocking_attempt)
+    status = blocking(PoolRef.status)
 
     def run[T](
         self,
@@ -315,17 +293,13 @@ class BlockingPoolRef:
             LeaseLostError: The lease was lost before `fn` returned.
         """
         if is_async(fn):
-            ref, function = PoolRef(self._space, self.scope_id, self._pool), cast(Callable[[Any], Awaitable[T]], fn)
-            running = ref.run(
+            function = cast(Callable[[Any], Awaitable[T]], fn)
+            running = self._handle.run(
                 function, units=units, key=key, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms
             )
             return run_coroutine(running)
         with self.acquire(units=units, key=key, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms) as lease:
             return cast(T, resolve_awaitable(fn(lease)))
-
-    def status(self, *, key: Key = OMITTED) -> PoolStatus:
-        """Return the pool's capacity, usage and current holders. See `PoolRef.status`."""
-        return run_sync(_status(self._space, self._pool.with_key(key)))
 
     def __enter__(self) -> BlockingPoolLease:
         return self._entered.push(self.acquire()).__enter__()
@@ -334,6 +308,3 @@ class BlockingPoolRef:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._entered.pop().__exit__(kind, error, traceback)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._space, self.scope_id, self._pool)

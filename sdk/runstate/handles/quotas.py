@@ -17,7 +17,7 @@ from typing import Any, Literal, TypedDict, cast
 
 from runstate._core.resources import resource_settings
 from runstate._core.resources.lookup import OMITTED, Key, KeyCount, ResourceRef, parse_key, put_by_name
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
@@ -97,13 +97,109 @@ async def _update(space: Space, name: str, units: int | None, seconds: int | Non
     return cast(QuotaSettings, await resource_settings.update(space, "allowances", name, **fields))
 
 
-class _Quota:
-    """Shared implementation of the async and blocking quota handles. Its coroutines run on the private loop."""
+class QuotasAPI:
+    """Creates, updates and deletes the quotas of a space. Available as `rs.quotas`."""
+
+    def __init__(self, space: Space) -> None:
+        self._space = space
+
+    async def ensure(
+        self, name: str, *, units_per_window: int, window_seconds: int, mode: Mode | None = None
+    ) -> QuotaSettings:
+        """Create a quota if it does not exist, and return its settings. An existing quota is never changed.
+
+        Args:
+            name: The quota's name, unique in the space.
+            units_per_window: The number of units per window.
+            window_seconds: The length of the window, from 1 to 86,400.
+            mode: `FIXED`, `SLIDING` or `TOKEN_BUCKET`. If omitted, a new quota is `FIXED` and an existing one may have
+                any mode.
+
+        Raises:
+            ConflictError: The quota exists with different settings. `details["differs"]` lists them.
+            AuthError: The quota does not exist, and the API key lacks the `resource_config` permission.
+        """
+        return await run_call(_ensure(self._space, name, units_per_window, window_seconds, mode))
+
+    async def update(
+        self,
+        name: str,
+        *,
+        units_per_window: int | None = None,
+        window_seconds: int | None = None,
+        mode: Mode | None = None,
+    ) -> QuotaSettings:
+        """Change the given settings of a quota for all workers at once, and return its settings.
+
+        The arguments are those of `ensure`. Units that were already taken still count.
+        Requires the `resource_config` permission.
+
+        Raises:
+            NotFoundError: The quota does not exist.
+        """
+        return await run_call(_update(self._space, name, units_per_window, window_seconds, mode))
+
+    async def delete(self, name: str) -> None:
+        """Delete a quota. Requires the `resource_config` permission.
+
+        Raises:
+            ConflictError: A client waits for the quota, or a queue or an unfinished job requires it.
+            NotFoundError: The quota does not exist.
+        """
+        await run_call(resource_settings.delete(self._space, "allowances", name))
+
+
+class AllowanceRef:
+    """A handle for using a quota from one run. Returned by `run.quota(name)`."""
 
     def __init__(self, space: Space, scope_id: str, quota: ResourceRef) -> None:
         self._space = space
         self._quota = quota
         self.scope_id = scope_id
+
+    async def take(
+        self, *, units: int = 1, key: Key = OMITTED, wait: bool = True, timeout_ms: float = TIMEOUT_MS
+    ) -> Consumption:
+        """Take units from the quota.
+
+        Args:
+            units: The number of units.
+            key: Selects a separate limit with the same settings, such as for one tenant.
+            wait: Whether to join the quota's FIFO wait queue if the units are not available.
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Returns:
+            A dictionary with `consumptionId`, `units`, `windowStart` and the units `remaining` in the window.
+
+        Raises:
+            TimeoutError: The units were not granted within `timeout_ms`, or are not available and `wait` is false.
+            ValidationError: `units` exceeds the quota's limit.
+            NotFoundError: The quota does not exist.
+            StoppedError: The run has ended.
+        """
+        return await run_call(self._take(units, key, wait, timeout_ms))
+
+    async def try_take(self, *, units: int = 1, key: Key = OMITTED) -> Consumed | Exhausted:
+        """Take units if they are available now. The arguments are those of `take`.
+
+        Returns:
+            `{"kind": "consumed", "consumption": consumption}` or `{"kind": "exhausted"}`.
+        """
+        return await run_call(self._try_take(units, key))
+
+    async def cooldown(self, seconds: int, reason: str | None = None, *, key: Key = OMITTED) -> Cooldown:
+        """Stop granting units to all workers for a time, for example after the provider returns 429.
+
+        Args:
+            seconds: The duration, from 1 to 3600. A longer cooldown that is already active is not shortened.
+            reason: A note for operators.
+            key: The key to pause. Without it, only callers that use no key are paused.
+        """
+        return await run_call(self._cool_down(seconds, reason, key))
+
+    async def status(self, *, key: Key = OMITTED) -> QuotaStatus:
+        """Return the quota's settings and current usage, or the usage of one `key`."""
+        return await run_call(self._status(key))
 
     async def _use[T](self, key: Key, call: Callable[[ResourceRef], Awaitable[T]]) -> T:
         """Call `call` with the quota that this handle refers to now."""
@@ -163,154 +259,20 @@ class _Quota:
         return type(self), (self._space, self.scope_id, self._quota)
 
 
-class QuotasAPI:
-    """Creates, updates and deletes the quotas of a space. Available as `rs.quotas`."""
-
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    async def ensure(
-        self, name: str, *, units_per_window: int, window_seconds: int, mode: Mode | None = None
-    ) -> QuotaSettings:
-        """Create a quota if it does not exist, and return its settings. An existing quota is never changed.
-
-        Args:
-            name: The quota's name, unique in the space.
-            units_per_window: The number of units per window.
-            window_seconds: The length of the window, from 1 to 86,400.
-            mode: `FIXED`, `SLIDING` or `TOKEN_BUCKET`. If omitted, a new quota is `FIXED` and an existing one may have
-                any mode.
-
-        Raises:
-            ConflictError: The quota exists with different settings. `details["differs"]` lists them.
-            AuthError: The quota does not exist, and the API key lacks the `resource_config` permission.
-        """
-        return await run_async(_ensure(self._space, name, units_per_window, window_seconds, mode))
-
-    async def update(
-        self,
-        name: str,
-        *,
-        units_per_window: int | None = None,
-        window_seconds: int | None = None,
-        mode: Mode | None = None,
-    ) -> QuotaSettings:
-        """Change the given settings of a quota for all workers at once, and return its settings.
-
-        The arguments are those of `ensure`. Units that were already taken still count.
-        Requires the `resource_config` permission.
-
-        Raises:
-            NotFoundError: The quota does not exist.
-        """
-        return await run_async(_update(self._space, name, units_per_window, window_seconds, mode))
-
-    async def delete(self, name: str) -> None:
-        """Delete a quota. Requires the `resource_config` permission.
-
-        Raises:
-            ConflictError: A client waits for the quota, or a queue or an unfinished job requires it.
-            NotFoundError: The quota does not exist.
-        """
-        await run_async(resource_settings.delete(self._space, "allowances", name))
-
-
-class AllowanceRef(_Quota):
-    """A handle for using a quota from one run. Returned by `run.quota(name)`."""
-
-    async def take(
-        self, *, units: int = 1, key: Key = OMITTED, wait: bool = True, timeout_ms: float = TIMEOUT_MS
-    ) -> Consumption:
-        """Take units from the quota.
-
-        Args:
-            units: The number of units.
-            key: Selects a separate limit with the same settings, such as for one tenant.
-            wait: Whether to join the quota's FIFO wait queue if the units are not available.
-            timeout_ms: The maximum time to wait, in milliseconds.
-
-        Returns:
-            A dictionary with `consumptionId`, `units`, `windowStart` and the units `remaining` in the window.
-
-        Raises:
-            TimeoutError: The units were not granted within `timeout_ms`, or are not available and `wait` is false.
-            ValidationError: `units` exceeds the quota's limit.
-            NotFoundError: The quota does not exist.
-            StoppedError: The run has ended.
-        """
-        return await run_async(self._take(units, key, wait, timeout_ms))
-
-    async def try_take(self, *, units: int = 1, key: Key = OMITTED) -> Consumed | Exhausted:
-        """Take units if they are available now. The arguments are those of `take`.
-
-        Returns:
-            `{"kind": "consumed", "consumption": consumption}` or `{"kind": "exhausted"}`.
-        """
-        return await run_async(self._try_take(units, key))
-
-    async def cooldown(self, seconds: int, reason: str | None = None, *, key: Key = OMITTED) -> Cooldown:
-        """Stop granting units to all workers for a time, for example after the provider returns 429.
-
-        Args:
-            seconds: The duration, from 1 to 3600. A longer cooldown that is already active is not shortened.
-            reason: A note for operators.
-            key: The key to pause. Without it, only callers that use no key are paused.
-        """
-        return await run_async(self._cool_down(seconds, reason, key))
-
-    async def status(self, *, key: Key = OMITTED) -> QuotaStatus:
-        """Return the quota's settings and current usage, or the usage of one `key`."""
-        return await run_async(self._status(key))
-
-
-class BlockingQuotasAPI:
+class BlockingQuotasAPI(Blocking[QuotasAPI]):
     """Blocking version of `QuotasAPI`."""
 
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    def ensure(
-        self, name: str, *, units_per_window: int, window_seconds: int, mode: Mode | None = None
-    ) -> QuotaSettings:
-        """Create a quota if it does not exist, and return its settings. See `QuotasAPI.ensure`."""
-        return run_sync(_ensure(self._space, name, units_per_window, window_seconds, mode))
-
-    def update(
-        self,
-        name: str,
-        *,
-        units_per_window: int | None = None,
-        window_seconds: int | None = None,
-        mode: Mode | None = None,
-    ) -> QuotaSettings:
-        """Change the given settings of a quota, and return its settings. See `QuotasAPI.update`."""
-        return run_sync(_update(self._space, name, units_per_window, window_seconds, mode))
-
-    def delete(self, name: str) -> None:
-        """Delete a quota. See `QuotasAPI.delete`."""
-        run_sync(resource_settings.delete(self._space, "allowances", name))
+    ensure = blocking(QuotasAPI.ensure)
+    update = blocking(QuotasAPI.update)
+    delete = blocking(QuotasAPI.delete)
 
 
-class BlockingAllowanceRef(_Quota):
+class BlockingAllowanceRef(Blocking[AllowanceRef]):
     """Blocking version of `AllowanceRef`."""
 
-    def take(
-        self, *, units: int = 1, key: Key = OMITTED, wait: bool = True, timeout_ms: float = TIMEOUT_MS
-    ) -> Consumption:
-        """Take units from the quota. See `AllowanceRef.take`."""
-        return run_sync(self._take(units, key, wait, timeout_ms))
+    scope_id: str
 
-    def try_take(self, *, units: int = 1, key: Key = OMITTED) -> Consumed | Exhausted:
-        """Take units if they are available now. See `AllowanceRef.try_take`."""
-        return run_sync(self._try_take(units, key))
-
-    def cooldown(self, seconds: int, reason: str | None = None, *, key: Key = OMITTED) -> Cooldown:
-        """Stop granting units to all workers for a time, for example after the provider returns 429.
-
-        See `AllowanceRef.cooldown`.
-        """
-        return run_sync(self._cool_down(seconds, reason, key))
-
-    def status(self, *, key: Key = OMITTED) -> QuotaStatus:
-        """Return the quota's settings and current usage. See `AllowanceRef.status`."""
-        return run_sync(self._status(key))
+    take = blocking(AllowanceRef.take)
+    try_take = blocking(AllowanceRef.try_take)
+    cooldown = blocking(AllowanceRef.cooldown)
+    status = blocking(AllowanceRef.status)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.values import money
 from runstate.config.units import Amount, from_minor
@@ -47,8 +47,14 @@ class Voided(TypedDict):
     released: str
 
 
-class _Reservation:
-    """Shared implementation of the async and blocking reservation handles."""
+class BudgetReservation:
+    """Money reserved from a budget. The attributes reflect this handle's last request.
+
+    Attributes:
+        id: The reservation's ID.
+        reserved_minor: The amount that is still reserved, in minor units.
+        state: `ACTIVE`, `SETTLED`, `VOIDED`, or `RELEASED` if it expired.
+    """
 
     def __init__(self, space: Space, budget: Mapping[str, Any], response: Mapping[str, Any]) -> None:
         self._space = space.pin()
@@ -62,6 +68,36 @@ class _Reservation:
     def reserved(self) -> str:
         """The exact amount that is still reserved, in major units, as of this handle's last request."""
         return self._reserved
+
+    async def settle(
+        self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False
+    ) -> Settled:
+        """Charge an amount to the reservation. Any remainder stays reserved, unless `final` is true.
+
+        Args:
+            amount: The cost in major units. Charging the whole reserved amount ends the reservation.
+            usage_key: An idempotency key for this charge. Settling again with the same key charges nothing more.
+            allow_overrun: Whether to charge more than is reserved, up to the budget's limit.
+            final: Charge the full amount and release the remainder. This works even above the limit or after the
+                reservation has expired.
+
+        Raises:
+            ConflictError: The reservation has ended, or `amount` exceeds what is reserved, and the options do not allow
+                that.
+            ConfigError: `amount` is invalid.
+        """
+        return await run_call(self._settle(amount, usage_key, allow_overrun, final), shield=True)
+
+    async def void(self, *, usage_key: str) -> Voided:
+        """Release the amount that is still reserved, and end the reservation.
+
+        Args:
+            usage_key: An idempotency key for this release.
+
+        Raises:
+            ConflictError: The reservation has already ended.
+        """
+        return await run_call(self._void(usage_key), shield=True)
 
     async def _settle(self, amount: Amount, usage_key: str, allow_overrun: bool, final: bool) -> Settled:
         exact = money.parse(amount, "amount")
@@ -87,53 +123,17 @@ class _Reservation:
         return f"<{type(self).__name__} {self.id} of {self._budget['name']!r}: {self.reserved} {self.state.lower()}>"
 
 
-class BudgetReservation(_Reservation):
-    """Money reserved from a budget. The attributes reflect this handle's last request.
-
-    Attributes:
-        id: The reservation's ID.
-        reserved_minor: The amount that is still reserved, in minor units.
-        state: `ACTIVE`, `SETTLED`, `VOIDED`, or `RELEASED` if it expired.
-    """
-
-    async def settle(
-        self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False
-    ) -> Settled:
-        """Charge an amount to the reservation. Any remainder stays reserved, unless `final` is true.
-
-        Args:
-            amount: The cost in major units. Charging the whole reserved amount ends the reservation.
-            usage_key: An idempotency key for this charge. Settling again with the same key charges nothing more.
-            allow_overrun: Whether to charge more than is reserved, up to the budget's limit.
-            final: Charge the full amount and release the remainder. This works even above the limit or after the
-                reservation has expired.
-
-        Raises:
-            ConflictError: The reservation has ended, or `amount` exceeds what is reserved, and the options do not allow
-                that.
-            ConfigError: `amount` is invalid.
-        """
-        return await run_async(self._settle(amount, usage_key, allow_overrun, final), shield=True)
-
-    async def void(self, *, usage_key: str) -> Voided:
-        """Release the amount that is still reserved, and end the reservation.
-
-        Args:
-            usage_key: An idempotency key for this release.
-
-        Raises:
-            ConflictError: The reservation has already ended.
-        """
-        return await run_async(self._void(usage_key), shield=True)
-
-
-class BlockingBudgetReservation(_Reservation):
+class BlockingBudgetReservation(Blocking[BudgetReservation]):
     """Blocking version of `BudgetReservation`."""
 
-    def settle(self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False) -> Settled:
-        """Charge an amount to the reservation. See `BudgetReservation.settle`."""
-        return run_sync(self._settle(amount, usage_key, allow_overrun, final), shield=True)
+    id: str
+    reserved_minor: str
+    state: str
 
-    def void(self, *, usage_key: str) -> Voided:
-        """Release the amount that is still reserved, and end the reservation. See `BudgetReservation.void`."""
-        return run_sync(self._void(usage_key), shield=True)
+    settle = blocking(BudgetReservation.settle)
+    void = blocking(BudgetReservation.void)
+
+    @property
+    def reserved(self) -> str:
+        """The amount that is still reserved. See `BudgetReservation.reserved`."""
+        return self._handle.reserved

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 from runstate._core.resources.lookup import Key, ResourceRef, parse_key
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.values.timestamps import Moment, to_rfc3339
@@ -130,7 +130,7 @@ class ScopesAPI:
             ConflictError: The run with this key lacks one of the `tags`.
         """
         call = _create(self._space, name, parent_id, deadline, child_limit, key, tags)
-        return ScopeHandle(self._space, await run_async(call))
+        return ScopeHandle(self._space, await run_call(call))
 
     async def join(self, name: str, *, deadline: Moment | None = None) -> ScopeHandle:
         """Return the active run with this name, creating it if there is none.
@@ -142,7 +142,7 @@ class ScopesAPI:
             deadline: When the run expires, as an RFC 3339 string or a timezone-aware `datetime`. Ignored if the run
                 already exists.
         """
-        return ScopeHandle(self._space, await run_async(_join(self._space, name, deadline)))
+        return ScopeHandle(self._space, await run_call(_join(self._space, name, deadline)))
 
     async def purge(self, *, older_than: Duration = 0) -> PurgeResult:
         """Permanently delete the space's ended runs with their results, and return once the storage is free.
@@ -152,7 +152,7 @@ class ScopesAPI:
         Args:
             older_than: Purge only the runs that ended at least this long ago, such as `"1h"`.
         """
-        return await run_async(_purge(self._space, older_than))
+        return await run_call(_purge(self._space, older_than))
 
 
 class ScopeHandle:
@@ -174,7 +174,7 @@ class ScopeHandle:
 
     async def status(self) -> ScopeStatus:
         """Return the run's current status."""
-        return await run_async(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
+        return await run_call(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
 
     async def child(
         self,
@@ -187,18 +187,18 @@ class ScopeHandle:
     ) -> ScopeHandle:
         """Create a child run, which ends when this run ends. The arguments are those of `ScopesAPI.create`."""
         call = _create(self._space, name, self.id, deadline, child_limit, key, tags)
-        return ScopeHandle(self._space, await run_async(call))
+        return ScopeHandle(self._space, await run_call(call))
 
     async def cancel(self) -> ScopeStatus:
         """End the run as `CANCELLED`, and return its status. Does nothing if it has already ended.
 
         No new work starts in the run or its descendants. Workers can still release their leases and record results.
         """
-        return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/cancel"))
+        return await run_call(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/cancel"))
 
     async def complete(self) -> ScopeStatus:
         """End the run as `COMPLETED`, and return its status. Otherwise the same as `cancel`."""
-        return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
+        return await run_call(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
 
     async def purge(self, *, erase: bool = False) -> None:
         """Permanently delete the ended run with its descendants and results. Does nothing if it is already gone.
@@ -209,7 +209,7 @@ class ScopeHandle:
         Raises:
             ConflictError: The run is active, or a client still holds a lease or a reservation in it.
         """
-        await run_async(purge_run(self._space, self.id, erase))
+        await run_call(purge_run(self._space, self.id, erase))
 
     def claim(self, key: str) -> ClaimRef:
         """Return a handle for claiming a key in this run."""
@@ -254,116 +254,40 @@ class ScopeHandle:
         return f"<{type(self).__name__} {self.id}>"
 
 
-class BlockingScopesAPI:
-    """Blocking version of `ScopesAPI`."""
-
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    def create(
-        self,
-        *,
-        name: str | None = None,
-        parent_id: str | None = None,
-        deadline: Moment | None = None,
-        child_limit: int | None = None,
-        key: Key | None = None,
-        tags: Mapping[str, str] | None = None,
-    ) -> BlockingScopeHandle:
-        """Create a new run. See `ScopesAPI.create`."""
-        call = _create(self._space, name, parent_id, deadline, child_limit, key, tags)
-        return BlockingScopeHandle(self._space, run_sync(call))
-
-    def join(self, name: str, *, deadline: Moment | None = None) -> BlockingScopeHandle:
-        """Return the active run with this name, creating it if there is none. See `ScopesAPI.join`."""
-        return BlockingScopeHandle(self._space, run_sync(_join(self._space, name, deadline)))
-
-    def purge(self, *, older_than: Duration = 0) -> PurgeResult:
-        """Permanently delete the space's ended runs with their results. See `ScopesAPI.purge`."""
-        return run_sync(_purge(self._space, older_than))
+def _blocking_scope(handle: ScopeHandle) -> BlockingScopeHandle:
+    return BlockingScopeHandle(handle)
 
 
-class BlockingScopeHandle:
+class BlockingScopeHandle(Blocking[ScopeHandle]):
     """Blocking version of `ScopeHandle`."""
 
-    def __init__(self, space: Space, scope_id: str) -> None:
-        self._space = space
-        self.id = scope_id
-        self.timers = BlockingTimersAPI(space, scope_id)
-        self.barriers = BlockingBarriersAPI(space, scope_id)
-        self.groups = BlockingGroupsAPI(space, scope_id)
+    id: str
 
-    def status(self) -> ScopeStatus:
-        """Return the run's current status. See `ScopeHandle.status`."""
-        return run_sync(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
+    def __init__(self, handle: ScopeHandle) -> None:
+        super().__init__(handle)
+        self.timers = BlockingTimersAPI(handle.timers)
+        self.barriers = BlockingBarriersAPI(handle.barriers)
+        self.groups = BlockingGroupsAPI(handle.groups)
 
-    def child(
-        self,
-        *,
-        name: str | None = None,
-        deadline: Moment | None = None,
-        child_limit: int | None = None,
-        key: Key | None = None,
-        tags: Mapping[str, str] | None = None,
-    ) -> BlockingScopeHandle:
-        """Create a child run, which ends when this run ends. See `ScopeHandle.child`."""
-        return BlockingScopeHandle(
-            self._space, run_sync(_create(self._space, name, self.id, deadline, child_limit, key, tags))
-        )
+    status = blocking(ScopeHandle.status)
+    child = blocking(ScopeHandle.child, _blocking_scope)
+    cancel = blocking(ScopeHandle.cancel)
+    complete = blocking(ScopeHandle.complete)
+    purge = blocking(ScopeHandle.purge)
+    claim = blocking(ScopeHandle.claim, BlockingClaimRef)
+    mailbox = blocking(ScopeHandle.mailbox, BlockingMailboxRef)
+    mailbox_by_id = blocking(ScopeHandle.mailbox_by_id, BlockingMailboxRef)
+    task = blocking(ScopeHandle.task, BlockingTaskTicket)
+    pool = blocking(ScopeHandle.pool, BlockingPoolRef)
+    pool_by_id = blocking(ScopeHandle.pool_by_id, BlockingPoolRef)
+    quota = blocking(ScopeHandle.quota, BlockingAllowanceRef)
+    quota_by_id = blocking(ScopeHandle.quota_by_id, BlockingAllowanceRef)
+    budget = blocking(ScopeHandle.budget, BlockingBudgetRef)
 
-    def cancel(self) -> ScopeStatus:
-        """End the run as `CANCELLED`. See `ScopeHandle.cancel`."""
-        return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/cancel"))
 
-    def complete(self) -> ScopeStatus:
-        """End the run as `COMPLETED`. See `ScopeHandle.complete`."""
-        return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
+class BlockingScopesAPI(Blocking[ScopesAPI]):
+    """Blocking version of `ScopesAPI`."""
 
-    def purge(self, *, erase: bool = False) -> None:
-        """Permanently delete the ended run with its descendants and results. See `ScopeHandle.purge`."""
-        run_sync(purge_run(self._space, self.id, erase))
-
-    def claim(self, key: str) -> BlockingClaimRef:
-        """Return a handle for claiming a key in this run. See `ScopeHandle.claim`."""
-        return BlockingClaimRef(self._space, self.id, key)
-
-    def mailbox(self, name: str) -> BlockingMailboxRef:
-        """Return a handle for the queue with this name. See `ScopeHandle.mailbox`."""
-        return BlockingMailboxRef(self._space, self.id, name=name)
-
-    def mailbox_by_id(self, mailbox_id: str) -> BlockingMailboxRef:
-        """Return a handle for the queue with this ID. See `ScopeHandle.mailbox_by_id`."""
-        return BlockingMailboxRef(self._space, self.id, mailbox_id=mailbox_id)
-
-    def task(self, task_id: str) -> BlockingTaskTicket:
-        """Return a handle for the task with this ID, which may belong to any run in the space.
-
-        See `ScopeHandle.task`.
-        """
-        return BlockingTaskTicket(self._space, task_id)
-
-    def pool(self, name: str) -> BlockingPoolRef:
-        """Return a handle for the pool with this name. See `ScopeHandle.pool`."""
-        return BlockingPoolRef(self._space, self.id, ResourceRef("permits", name=name))
-
-    def pool_by_id(self, permit_id: str) -> BlockingPoolRef:
-        """Return a handle for the pool with this ID. See `ScopeHandle.pool_by_id`."""
-        return BlockingPoolRef(self._space, self.id, ResourceRef("permits", id=permit_id))
-
-    def quota(self, name: str) -> BlockingAllowanceRef:
-        """Return a handle for the quota with this name. See `ScopeHandle.quota`."""
-        return BlockingAllowanceRef(self._space, self.id, ResourceRef("allowances", name=name))
-
-    def quota_by_id(self, allowance_id: str) -> BlockingAllowanceRef:
-        """Return a handle for the quota with this ID. See `ScopeHandle.quota_by_id`."""
-        return BlockingAllowanceRef(self._space, self.id, ResourceRef("allowances", id=allowance_id))
-
-    def budget(self, name: str) -> BlockingBudgetRef:
-        """Return a handle for the budget with this name. See `ScopeHandle.budget`."""
-        return BlockingBudgetRef(self._space, self.id, name)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._space, self.id)
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.id}>"
+    create = blocking(ScopesAPI.create, BlockingScopeHandle)
+    join = blocking(ScopesAPI.join, BlockingScopeHandle)
+    purge = blocking(ScopesAPI.purge)

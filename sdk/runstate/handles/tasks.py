@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.waits import deadlocks
@@ -97,12 +97,72 @@ class TaskStatus(_TaskFields, total=False):
     lastEvent: dict[str, Any]
 
 
-class _Ticket:
-    """Shared implementation of the async and blocking task handles."""
+class TaskTicket:
+    """A handle for one task.
+
+    Attributes:
+        id: The task's ID.
+    """
 
     def __init__(self, space: Space, task_id: str) -> None:
         self._space = space
         self.id = task_id
+
+    async def status(self) -> TaskStatus:
+        """Return the task's current status."""
+        return await run_call(self._fetch_status())
+
+    async def result(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskResult:
+        """Wait until the task ends, and return its final state. A failed task is returned, not raised.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The task did not end within `timeout_ms`. It is not cancelled.
+        """
+        return await run_call(self._result(timeout_ms))
+
+    async def await_admission(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskStatus:
+        """Wait until a worker starts the task or it ends, and return its status.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The task is still pending after `timeout_ms`.
+        """
+        return await run_call(self._admission(timeout_ms))
+
+    async def cancel(self, reason: str | None = None) -> TaskStatus:
+        """Cancel the task, and return its status. Does nothing if it has already ended.
+
+        A worker that is running the task loses its lease.
+
+        Args:
+            reason: The reason to record.
+        """
+        return await run_call(self._post("cancel", reason=reason), shield=True)
+
+    async def wake(self) -> TaskStatus:
+        """End the task's delay, and return its status.
+
+        If the task is running, the delay with which that attempt ends is skipped. A ready or ended task is unchanged.
+        """
+        return await run_call(self._wake())
+
+    async def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
+        """Subscribe to the task, and return its status.
+
+        Args:
+            subscriber_id: Identifies the subscriber. Joining again with the same ID does not count twice.
+            scope_id: The ID of the subscriber's run.
+        """
+        return await run_call(self._post("join", subscriberId=subscriber_id, scopeId=scope_id))
+
+    async def detach(self, subscriber_id: str) -> TaskStatus:
+        """Remove a subscriber, and return the task's status. The task continues even without subscribers."""
+        return await run_call(self._post("detach", subscriberId=subscriber_id), shield=True)
 
     async def _fetch_status(self) -> TaskStatus:
         return cast(TaskStatus, (await self._space.request("GET", f"/tasks/{quote_segment(self.id)}")).body)
@@ -142,97 +202,15 @@ class _Ticket:
         return f"<{type(self).__name__} {self.id}>"
 
 
-class TaskTicket(_Ticket):
-    """A handle for one task.
-
-    Attributes:
-        id: The task's ID.
-    """
-
-    async def status(self) -> TaskStatus:
-        """Return the task's current status."""
-        return await run_async(self._fetch_status())
-
-    async def result(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskResult:
-        """Wait until the task ends, and return its final state. A failed task is returned, not raised.
-
-        Args:
-            timeout_ms: The maximum time to wait, in milliseconds.
-
-        Raises:
-            TimeoutError: The task did not end within `timeout_ms`. It is not cancelled.
-        """
-        return await run_async(self._result(timeout_ms))
-
-    async def await_admission(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskStatus:
-        """Wait until a worker starts the task or it ends, and return its status.
-
-        Args:
-            timeout_ms: The maximum time to wait, in milliseconds.
-
-        Raises:
-            TimeoutError: The task is still pending after `timeout_ms`.
-        """
-        return await run_async(self._admission(timeout_ms))
-
-    async def cancel(self, reason: str | None = None) -> TaskStatus:
-        """Cancel the task, and return its status. Does nothing if it has already ended.
-
-        A worker that is running the task loses its lease.
-
-        Args:
-            reason: The reason to record.
-        """
-        return await run_async(self._post("cancel", reason=reason), shield=True)
-
-    async def wake(self) -> TaskStatus:
-        """End the task's delay, and return its status.
-
-        If the task is running, the delay with which that attempt ends is skipped. A ready or ended task is unchanged.
-        """
-        return await run_async(self._wake())
-
-    async def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
-        """Subscribe to the task, and return its status.
-
-        Args:
-            subscriber_id: Identifies the subscriber. Joining again with the same ID does not count twice.
-            scope_id: The ID of the subscriber's run.
-        """
-        return await run_async(self._post("join", subscriberId=subscriber_id, scopeId=scope_id))
-
-    async def detach(self, subscriber_id: str) -> TaskStatus:
-        """Remove a subscriber, and return the task's status. The task continues even without subscribers."""
-        return await run_async(self._post("detach", subscriberId=subscriber_id), shield=True)
-
-
-class BlockingTaskTicket(_Ticket):
+class BlockingTaskTicket(Blocking[TaskTicket]):
     """Blocking version of `TaskTicket`."""
 
-    def status(self) -> TaskStatus:
-        """Return the task's current status. See `TaskTicket.status`."""
-        return run_sync(self._fetch_status())
+    id: str
 
-    def result(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskResult:
-        """Wait until the task ends, and return its final state. See `TaskTicket.result`."""
-        return run_sync(self._result(timeout_ms))
-
-    def await_admission(self, *, timeout_ms: float = TIMEOUT_MS) -> TaskStatus:
-        """Wait until a worker starts the task or it ends. See `TaskTicket.await_admission`."""
-        return run_sync(self._admission(timeout_ms))
-
-    def cancel(self, reason: str | None = None) -> TaskStatus:
-        """Cancel the task. See `TaskTicket.cancel`."""
-        return run_sync(self._post("cancel", reason=reason), shield=True)
-
-    def wake(self) -> TaskStatus:
-        """End the task's delay. See `TaskTicket.wake`."""
-        return run_sync(self._wake())
-
-    def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
-        """Subscribe to the task. See `TaskTicket.join`."""
-        return run_sync(self._post("join", subscriberId=subscriber_id, scopeId=scope_id))
-
-    def detach(self, subscriber_id: str) -> TaskStatus:
-        """Remove a subscriber. See `TaskTicket.detach`."""
-        return run_sync(self._post("detach", subscriberId=subscriber_id), shield=True)
+    status = blocking(TaskTicket.status)
+    result = blocking(TaskTicket.result)
+    await_admission = blocking(TaskTicket.await_admission)
+    cancel = blocking(TaskTicket.cancel)
+    wake = blocking(TaskTicket.wake)
+    join = blocking(TaskTicket.join)
+    detach = blocking(TaskTicket.detach)

@@ -15,7 +15,8 @@ import asyncio
 from datetime import datetime
 from typing import Any, Literal, TypedDict, cast
 
-from runstate._core.runtime.loop import private_loop, run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
+from runstate._core.runtime.loop import private_loop
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.values import timestamps
@@ -78,25 +79,18 @@ async def _cancel(space: Space, timer_id: str) -> TimerStatus:
     return cast(TimerStatus, await change(space, timer_id, "cancel"))
 
 
-class _Handle:
-    """Shared implementation of the async and blocking timer handles."""
-
-    def __init__(self, space: Space, timer_id: str, fire_at: datetime | None = None) -> None:
-        self._space = space
-        self.id = timer_id
-        self.fire_at = fire_at
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.id}>"
-
-
-class TimerHandle(_Handle):
+class TimerHandle:
     """A handle for one timer.
 
     Attributes:
         id: The timer's ID.
         fire_at: The scheduled time as returned by `TimersAPI.create`, or `None` for a handle from `TimersAPI.get`.
     """
+
+    def __init__(self, space: Space, timer_id: str, fire_at: datetime | None = None) -> None:
+        self._space = space
+        self.id = timer_id
+        self.fire_at = fire_at
 
     async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> Fired:
         """Wait until the timer fires, and acknowledge the firing.
@@ -109,53 +103,37 @@ class TimerHandle(_Handle):
             StoppedError: The run ended first.
             ConflictError: The timer was cancelled.
         """
-        return await run_async(_wait(self._space, self.id, timeout_ms))
+        return await run_call(_wait(self._space, self.id, timeout_ms))
 
     async def cancel(self) -> TimerStatus:
         """Cancel the timer and any pending firing, and return its status. Does nothing if the timer is `ACKED`."""
-        return await run_async(_cancel(self._space, self.id), shield=True)
+        return await run_call(_cancel(self._space, self.id), shield=True)
 
     async def status(self) -> TimerStatus:
         """Return the timer's current status."""
-        return await run_async(_status(self._space, self.id))
+        return await run_call(_status(self._space, self.id))
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id}>"
 
 
-class BlockingTimerHandle(_Handle):
+class BlockingTimerHandle(Blocking[TimerHandle]):
     """Blocking version of `TimerHandle`."""
 
-    def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> Fired:
-        """Wait until the timer fires, and acknowledge the firing. See `TimerHandle.wait`."""
-        return run_sync(_wait(self._space, self.id, timeout_ms))
+    id: str
+    fire_at: datetime | None
 
-    def cancel(self) -> TimerStatus:
-        """Cancel the timer and any pending firing. See `TimerHandle.cancel`."""
-        return run_sync(_cancel(self._space, self.id), shield=True)
-
-    def status(self) -> TimerStatus:
-        """Return the timer's current status. See `TimerHandle.status`."""
-        return run_sync(_status(self._space, self.id))
+    wait = blocking(TimerHandle.wait)
+    cancel = blocking(TimerHandle.cancel)
+    status = blocking(TimerHandle.status)
 
 
-class _Timers:
-    """Shared implementation of `TimersAPI` and `BlockingTimersAPI`."""
+class TimersAPI:
+    """Creates and looks up the timers of a run. Available as `run.timers`."""
 
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
         self.scope_id = scope_id
-
-    async def _arm(self, name: str | None, at: Moment | None, update: bool, **when: Any) -> Timer:
-        if update:
-            if name is None:
-                raise ConfigError("update=True changes a named timer; pass name=")
-            when["update"] = True
-        return await arm(self._space, self.scope_id, name, drop_none(at=timestamps.to_rfc3339(at, "at"), **when))
-
-    def _cancel_abandoned(self, timer: Timer) -> None:
-        private_loop().spawn(disarm(self._space, timer))
-
-
-class TimersAPI(_Timers):
-    """Creates and looks up the timers of a run. Available as `run.timers`."""
 
     async def create(
         self,
@@ -199,43 +177,28 @@ class TimersAPI(_Timers):
             timeZone=time_zone,
             missed=missed,
         )
-        timer = await run_async(call, self._cancel_abandoned)
+        timer = await run_call(call, self._cancel_abandoned)
         return TimerHandle(self._space, timer["id"], timestamps.from_rfc3339(timer["fireAt"]))
 
     def get(self, timer_id: str) -> TimerHandle:
         """Return a handle for the timer with this ID, without sending a request."""
         return TimerHandle(self._space, timer_id)
 
+    async def _arm(self, name: str | None, at: Moment | None, update: bool, **when: Any) -> Timer:
+        if update:
+            if name is None:
+                raise ConfigError("update=True changes a named timer; pass name=")
+            when["update"] = True
+        return await arm(self._space, self.scope_id, name, drop_none(at=timestamps.to_rfc3339(at, "at"), **when))
 
-class BlockingTimersAPI(_Timers):
+    def _cancel_abandoned(self, timer: Timer) -> None:
+        private_loop().spawn(disarm(self._space, timer))
+
+
+class BlockingTimersAPI(Blocking[TimersAPI]):
     """Blocking version of `TimersAPI`."""
 
-    def create(
-        self,
-        *,
-        after_seconds: int | None = None,
-        at: Moment | None = None,
-        name: str | None = None,
-        every_seconds: int | None = None,
-        cron: str | None = None,
-        time_zone: str | None = None,
-        missed: Missed | None = None,
-        update: bool = False,
-    ) -> BlockingTimerHandle:
-        """Create a timer, or return the existing one with the same name. See `TimersAPI.create`."""
-        call = self._arm(
-            name,
-            at,
-            update,
-            afterSeconds=after_seconds,
-            everySeconds=every_seconds,
-            cron=cron,
-            timeZone=time_zone,
-            missed=missed,
-        )
-        timer = run_sync(call, self._cancel_abandoned)
-        return BlockingTimerHandle(self._space, timer["id"], timestamps.from_rfc3339(timer["fireAt"]))
+    scope_id: str
 
-    def get(self, timer_id: str) -> BlockingTimerHandle:
-        """The timer of that id. Sends nothing."""
-        return BlockingTimerHandle(self._space, timer_id)
+    create = blocking(TimersAPI.create, BlockingTimerHandle)
+    get = blocking(TimersAPI.get, BlockingTimerHandle)

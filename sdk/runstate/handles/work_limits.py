@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TypedDict, cast
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate.errors import AuthError, ConflictError
 
@@ -71,15 +71,10 @@ class WorkLimitsAPI:
             ConflictError: The work limit exists with a different `max_outstanding`.
             AuthError: The work limit does not exist, and the API key lacks the `resource_config` permission.
         """
-        return await run_async(_ensure(self._space, name, scope_id, max_outstanding))
+        return await run_call(_ensure(self._space, name, scope_id, max_outstanding))
 
 
-class BlockingWorkLimitsAPI:
+class BlockingWorkLimitsAPI(Blocking[WorkLimitsAPI]):
     """Blocking version of `WorkLimitsAPI`."""
 
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    def ensure(self, name: str, *, scope_id: str, max_outstanding: int) -> WorkLimit:
-        """Create a work limit if it does not exist, and return it. See `WorkLimitsAPI.ensure`."""
-        return run_sync(_ensure(self._space, name, scope_id, max_outstanding))
+    ensure = blocking(WorkLimitsAPI.ensure)

@@ -248,6 +248,10 @@ def blocking_mailboxes(run: BlockingScopeHandle) -> None:
     box = run.mailbox("m")
     assert_type(box.submit(1, key="k"), BlockingTaskTicket)
     assert_type(box.receive(), "BlockingDelivery | None")
+    assert_type(box.send(1)["messageId"], str)
+    assert_type(run.child().id, str)
+    box.submit(1)  # type: ignore[call-arg]
+    box.size()  # type: ignore[attr-defined]
 
     def handler(data: int, delivery: BlockingDelivery) -> None: ...
 

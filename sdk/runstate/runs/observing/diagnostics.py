@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict, cast
 
-from runstate._core.runtime.loop import run_async, run_sync
+from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import quote_segment
 
@@ -149,7 +149,7 @@ class DiagnosticsAPI:
 
     async def run(self, scope_id: str) -> RunDetails:
         """Return the workers, waiters and task counts of the run with this ID and its descendants."""
-        return await run_async(fetch_run_details(self._space, scope_id))
+        return await run_call(fetch_run_details(self._space, scope_id))
 
     async def workers(self, scope_id: str) -> list[Worker]:
         """Return the workers that hold leases in the run with this ID or its descendants."""
@@ -157,7 +157,7 @@ class DiagnosticsAPI:
 
     async def waits(self) -> Waits:
         """Return all waiters in the space, longest-waiting first."""
-        return await run_async(_waits(self._space))
+        return await run_call(_waits(self._space))
 
     async def explain(self, thing_id: str) -> Explanation:
         """Explain why a task, message or waiter is waiting.
@@ -165,33 +165,13 @@ class DiagnosticsAPI:
         Args:
             thing_id: The ID of the task, message or waiter.
         """
-        return await run_async(_explain(self._space, thing_id))
+        return await run_call(_explain(self._space, thing_id))
 
 
-class BlockingDiagnosticsAPI:
+class BlockingDiagnosticsAPI(Blocking[DiagnosticsAPI]):
     """Blocking version of `DiagnosticsAPI`."""
 
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    def run(self, scope_id: str) -> RunDetails:
-        """Return the workers, waiters and task counts of the run with this ID and its descendants.
-
-        See `DiagnosticsAPI.run`.
-        """
-        return run_sync(fetch_run_details(self._space, scope_id))
-
-    def workers(self, scope_id: str) -> list[Worker]:
-        """Return the workers that hold leases in the run with this ID or its descendants.
-
-        See `DiagnosticsAPI.workers`.
-        """
-        return self.run(scope_id)["workers"]
-
-    def waits(self) -> Waits:
-        """Return all waiters in the space, longest-waiting first. See `DiagnosticsAPI.waits`."""
-        return run_sync(_waits(self._space))
-
-    def explain(self, thing_id: str) -> Explanation:
-        """Explain why a task, message or waiter is waiting. See `DiagnosticsAPI.explain`."""
-        return run_sync(_explain(self._space, thing_id))
+    run = blocking(DiagnosticsAPI.run)
+    workers = blocking(DiagnosticsAPI.workers)
+    waits = blocking(DiagnosticsAPI.waits)
+    explain = blocking(DiagnosticsAPI.explain)
