@@ -155,15 +155,15 @@ MUTANTS = {
     ),
     # The work of a thread pool lost its customer's run, so `once` gave one customer's result to another.
     "pool-without-owner": Mutant(
-        "runs/owners.py",
+        "runs/patches.py",
         "    POOL_USE.set(USE.get())\n",
         "    USE.set(None)\n",
         "customers",
     ),
     # A task that jobs share did the work of one customer in the run of another.
     "shared-task": Mutant(
-        "runs/owners.py",
-        "_TAKEN.set((*(each",
+        "runs/patches.py",
+        "TAKEN.set((*(each",
         "tuple((*(each",
         "customers",
     ),

@@ -33,7 +33,7 @@ from runstate.queues.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.queues.worker.executor import install_executor
 from runstate.queues.worker.replay_check import DeployCheck, ReplayReport
 from runstate.queues.worker.worker import serve
-from runstate.runs import owners
+from runstate.runs import patches
 from runstate.runs.run import Verbs
 from runstate.streams.choices import StreamContent, parse_choice
 
@@ -210,7 +210,7 @@ class QueueVerbs(Verbs):
             grace_seconds,
             partial(define_hook, self.agent),
         )
-        owners.install()
+        patches.install()
         queue = OpenQueue(self._run, name, settings)
         _warn_if_history_expires(queue)
         return queue if handler is None else with_handler(queue, handler)

@@ -14,7 +14,7 @@ from runstate._core.work.context import RunContext, RunInfo, use_context
 from runstate.config.units import check_count
 from runstate.durable.fake_routine import FAKE_ROUTINE, FakeExecution, FakeJob, FakeRoutine
 from runstate.errors import ConfigError
-from runstate.runs import owners
+from runstate.runs import patches
 
 Answers = Sequence[Any] | Callable[[Any], Any]
 
@@ -49,9 +49,9 @@ def job(
     pending = _parse_messages({} if messages is None else messages)
     execution = FakeExecution(pending, _parse_answers(answers), check_count(version, "version"))
     handler = RunContext(RunInfo("test-run", "test"), Flag(), key="test-key", job_id="test-job")
-    owners.install()
+    patches.install()
     routine = FakeRoutine(execution, "test-key")
-    with use_context(handler, None), setting(FAKE_ROUTINE, routine), setting(owners.IN_FAKE_JOB, True):
+    with use_context(handler, None), setting(FAKE_ROUTINE, routine), setting(patches.IN_FAKE_JOB, True):
         yield execution.job
 
 

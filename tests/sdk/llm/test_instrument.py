@@ -4,9 +4,6 @@ import asyncio
 import json
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from decimal import Decimal
 
 import httpx
@@ -190,16 +187,3 @@ def test_calls_are_charged_and_traced_beside_opentelemetry_and_sentry(cluster, p
     subprocess.run([sys.executable, "-c", TRACED, json.dumps([provider.url, REQUEST, order])], check=True)
     assert [{"traceparent", "sentry-trace"} - each["headers"].keys() for each in provider.requests] == [set()] * 4
     assert cluster.settled() == provider.bill
-
-
-def test_parallel_checks_install_the_hooks_one_after_another(monkeypatch):
-    together = threading.Barrier(2)
-
-    def install():
-        with suppress(threading.BrokenBarrierError):
-            together.wait(0.05)
-
-    monkeypatch.setattr(instrument, "_install", install)
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda _: instrument.guard_checks(), range(2)))
-    assert together.broken

@@ -1,10 +1,8 @@
 """A meter with a budget charges or refuses each request that is known to be paid, and lets the others pass."""
 
 import asyncio
-import sys
 from contextlib import nullcontext
 from decimal import Decimal
-from types import SimpleNamespace
 
 import aiohttp
 import httpx2
@@ -181,15 +179,14 @@ def test_a_websocket_to_a_provider_is_refused_under_a_budget(provider, meter, co
     assert not provider.requests
 
 
-def test_websocket_client_shows_its_handshake(monkeypatch):
+def test_websocket_client_shows_its_handshake():
     class WebSocket:
         def connect(self, url, **options):
             seen.append(options)
 
     seen = []
-    monkeypatch.setitem(sys.modules, "websocket", SimpleNamespace(WebSocket=WebSocket))
-    other_libraries._hook_websocket_client(lambda *target: seen.append(target))
-    WebSocket().connect("wss://a.test/v1/realtime?model=voice", timeout=5)
+    connect = other_libraries._wrap_websocket_client(lambda *target: seen.append(target), WebSocket.connect)
+    connect(WebSocket(), "wss://a.test/v1/realtime?model=voice", timeout=5)
     assert seen == [(("a.test", 443), "/v1/realtime"), {"timeout": 5}]
 
 

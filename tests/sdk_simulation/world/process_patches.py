@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.sdk_simulation.world.kernel import KERNEL
 
-OWNERS = "runstate.runs.owners"
+PATCHES = "runstate.runs.patches"
 QUEUES = [kind for module in (queue, asyncio) for kind in (module.Queue, module.LifoQueue, module.PriorityQueue)]
 METHODS = [
     (ThreadPoolExecutor, "submit"),
@@ -19,15 +19,15 @@ METHODS = [
 ]
 
 _originals = {}
-_patched = {}  # by the module `OWNERS` of each copy
+_patched = {}  # by the module `PATCHES` of each copy
 
 
 def confine_patches(modules):
     """Let a new copy of the SDK install its patches, which then apply only while its process runs."""
     for kind, name in METHODS:
         setattr(kind, name, _originals.setdefault((kind, name), getattr(kind, name)))
-    modules[OWNERS].install()
-    _patched[modules[OWNERS]] = {(kind, name): getattr(kind, name) for kind, name in METHODS}
+    modules[PATCHES].install()
+    _patched[modules[PATCHES]] = {(kind, name): getattr(kind, name) for kind, name in METHODS}
     for kind, name in METHODS:
         setattr(kind, name, _dispatcher(kind, name))
 
@@ -35,7 +35,7 @@ def confine_patches(modules):
 def _dispatcher(kind, name):
     def dispatch(*args, **kwargs):
         modules = KERNEL.current.process.modules
-        methods = _originals if modules is None else _patched[modules[OWNERS]]
+        methods = _originals if modules is None else _patched[modules[PATCHES]]
         return methods[kind, name](*args, **kwargs)
 
     return dispatch

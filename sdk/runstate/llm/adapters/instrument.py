@@ -1,7 +1,7 @@
 """Intercept the requests of all httpx2 and httpx clients, for `Meter.instrument` and for replay checks.
 
 The hook is a client's private choice of a transport, because some libraries, such as LiteLLM, bring their own
-transports. It is never removed, since a tracer may have wrapped it. A model call that gets no meter is reported.
+transports. A model call that gets no meter is reported.
 """
 
 from __future__ import annotations
@@ -9,11 +9,10 @@ from __future__ import annotations
 import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache, partial, wraps
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from runstate._core.runtime import native
 from runstate._core.runtime.checking import is_checking, refuse_in_check
 from runstate._core.runtime.reporting import report_once
 from runstate.durable.state.routines import ROUTINE
@@ -28,6 +27,7 @@ from runstate.llm.nesting import is_metered
 from runstate.llm.paid import is_model_socket, is_paid_host, is_paid_post
 from runstate.llm.refusals import before_sending
 from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, further_paths_on
+from runstate.runs.patches import patch
 
 _HOOK = "_transport_for_url"
 _DEFAULT = Coverage(())
@@ -35,7 +35,6 @@ _CLUSTER_PATHS = "/v1/spaces/"  # the SDK's own requests use aiohttp, and some o
 
 _instrumented: dict[Coverage, Metering] = {}  # other threads may change it, so iterate over a copy
 _handed_out: WeakSet[Any] = WeakSet()
-_installing = native.Lock()  # checks run in parallel, and a second hook would refuse what the first has let pass
 
 
 def instrument(metering: Metering, urls: Sequence[str]) -> None:
@@ -47,9 +46,7 @@ def instrument(metering: Metering, urls: Sequence[str]) -> None:
             if other.account.label != metering.account.label:
                 raise _conflict(other, shared)
             accounts.append(other.account)
-    with _installing:
-        has_library = _install()
-    if not has_library:
+    if not _install():
         raise ConfigError("instrument: failed to import httpx2 or httpx; install the provider's client, or httpx2")
     own = {covered: other for covered, other in _instrumented.copy().items() if other.account in accounts}
     if any(each.strict for each in own.values()):
@@ -82,8 +79,7 @@ def hand_out(transport: Any) -> Any:
 def guard_checks() -> None:
     """Let replay checks refuse the model calls that no meter sees."""
     try:
-        with _installing:
-            _install()
+        _install()
     except ConfigError as error:
         report_once(f"a replay check may call a model through a client without a meter. {error}")
 
@@ -99,20 +95,16 @@ def _install() -> bool:
             continue
         found = True
         for client_class in (getattr(http, "Client", None), getattr(http, "AsyncClient", None)):
-            if not hasattr(client_class, _HOOK):
+            if client_class is None or not hasattr(client_class, _HOOK):
                 raise ConfigError(
                     f"instrument: cannot intercept {name} {http.__version__}, because its clients lack {_HOOK}. "
                     "Install httpx 0.29 or httpx2 2.18, or pass meter.client() to each provider's client."
                 )
-            _hook(http, client_class)
+            patch(client_class, _HOOK, partial(_wrap_choice, http))
     return found
 
 
-@cache
-def _hook(http: Any, client_class: Any) -> None:
-    choose = getattr(client_class, _HOOK)
-
-    @wraps(choose)
+def _wrap_choice(http: Any, choose: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     def choose_with_meter(client: Any, url: Any) -> Any:
         transport = choose(client, url)
         if not (_instrumented or is_checking()):
@@ -120,7 +112,7 @@ def _hook(http: Any, client_class: Any) -> None:
         has_meter = is_metered() or isinstance(transport, (MeteredTransport, AsyncMeteredTransport))
         return transport if has_meter else _Interceptor(http, transport)
 
-    setattr(client_class, _HOOK, choose_with_meter)
+    return choose_with_meter
 
 
 class _Interceptor:

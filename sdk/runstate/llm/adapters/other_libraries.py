@@ -1,7 +1,6 @@
 """Show an observer the POST requests and WebSocket handshakes that the meter cannot charge, before they are sent.
 
-urllib, urllib3, requests and botocore all send through `http.client`. The hooks are never removed, since a tracer may
-have wrapped them.
+urllib, urllib3, requests and botocore all send through `http.client`.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import http.client
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache, partial
 from importlib import import_module, metadata
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -18,6 +17,7 @@ from urllib.parse import unquote, urlsplit
 import aiohttp
 
 from runstate.llm.servers import Server, server_of
+from runstate.runs.patches import patch
 
 Observer = Callable[[Server, str, str, str], None]  # takes the server, the path, the library and the remedy
 SocketObserver = Callable[[Server, str], None]  # takes the server and the path
@@ -33,16 +33,16 @@ def expect_attached_request(url: str) -> None:
     _attached_path.set(urlsplit(url).path)
 
 
-@cache
+@cache  # only to save time
 def observe(observer: Observer, sockets: SocketObserver) -> None:
     """Install the hooks. An error that an observer raises stops the request."""
-    _hook_http_client(observer)
-    _hook_aiohttp(observer, sockets)
+    patch(http.client.HTTPConnection, "putrequest", partial(_wrap_http_client, observer))
+    patch(aiohttp.ClientRequest, "__init__", partial(_wrap_aiohttp, observer, sockets))
     with suppress(ImportError):
-        _hook_websockets(sockets)
+        patch(import_module("websockets.client").ClientProtocol, "connect", partial(_wrap_websockets, sockets))
     with suppress(ImportError, AttributeError):
         metadata.version("websocket-client")  # or `websocket` could be one of the program's own modules
-        _hook_websocket_client(sockets)
+        patch(import_module("websocket").WebSocket, "connect", partial(_wrap_websocket_client, sockets))
 
 
 def is_handshake(headers: Any) -> bool:
@@ -50,10 +50,7 @@ def is_handshake(headers: Any) -> bool:
     return bool(headers.get("upgrade", "").lower() == "websocket")
 
 
-def _hook_http_client(observer: Observer) -> None:
-    put = http.client.HTTPConnection.putrequest
-
-    @wraps(put)
+def _wrap_http_client(observer: Observer, put: Callable[..., None]) -> Callable[..., None]:
     def put_observed(connection: Any, method: str, url: str, *args: Any, **kwargs: Any) -> None:
         if method == "POST":
             server, path = _target(connection, url)
@@ -63,7 +60,7 @@ def _hook_http_client(observer: Observer) -> None:
                 observer(server, unquote(path), *_HTTP_CLIENT)
         put(connection, method, url, *args, **kwargs)
 
-    http.client.HTTPConnection.putrequest = put_observed  # type: ignore[method-assign, assignment]
+    return put_observed
 
 
 def _target(connection: Any, url: str) -> tuple[Server, str]:
@@ -74,10 +71,7 @@ def _target(connection: Any, url: str) -> tuple[Server, str]:
     return (host.lower(), connection._tunnel_port or connection.port), url.partition("?")[0]
 
 
-def _hook_aiohttp(observer: Observer, sockets: SocketObserver) -> None:
-    create = aiohttp.ClientRequest.__init__
-
-    @wraps(create)
+def _wrap_aiohttp(observer: Observer, sockets: SocketObserver, create: Callable[..., None]) -> Callable[..., None]:
     def create_observed(request: Any, method: str, url: Any, *args: Any, **kwargs: Any) -> None:
         if method.upper() == "POST":
             observer((url.host or "", url.port), url.path, *_AIOHTTP)
@@ -85,30 +79,23 @@ def _hook_aiohttp(observer: Observer, sockets: SocketObserver) -> None:
         if is_handshake(request.headers):
             sockets((url.host or "", url.port), url.path)
 
-    aiohttp.ClientRequest.__init__ = create_observed  # type: ignore[method-assign, assignment]
+    return create_observed
 
 
-def _hook_websockets(sockets: SocketObserver) -> None:
+def _wrap_websockets(sockets: SocketObserver, connect: Callable[..., Any]) -> Callable[..., Any]:
     """The clients of OpenAI and Google use this library. Its threads, asyncio and trio share one protocol."""
-    protocol_class = import_module("websockets.client").ClientProtocol
-    connect = protocol_class.connect
 
-    @wraps(connect)
     def connect_observed(protocol: Any) -> Any:
         uri = getattr(protocol, "uri", None) or protocol.wsuri  # before version 15
         sockets((uri.host, uri.port), uri.path or "/")
         return connect(protocol)
 
-    protocol_class.connect = connect_observed
+    return connect_observed
 
 
-def _hook_websocket_client(sockets: SocketObserver) -> None:
-    socket_class = import_module("websocket").WebSocket
-    connect = socket_class.connect
-
-    @wraps(connect)
+def _wrap_websocket_client(sockets: SocketObserver, connect: Callable[..., Any]) -> Callable[..., Any]:
     def connect_observed(socket: Any, url: str, **options: Any) -> Any:
         sockets(server_of(url.replace("ws", "http", 1)), urlsplit(url).path or "/")
         return connect(socket, url, **options)
 
-    socket_class.connect = connect_observed
+    return connect_observed

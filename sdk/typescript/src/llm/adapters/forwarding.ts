@@ -10,7 +10,7 @@ import { startIoTimer } from '../../core/runtime/clock.js';
 import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../../core/transport/tunnel.js';
 import { ConfigError } from '../../errors.js';
 import { NotConnected } from '../refusals.js';
-import { unhookedFetch } from './instrument.js';
+import { unpatchedFetch } from './patches.js';
 
 const CONNECT_MS = 10_000; // the agent's own timeout covers the rest of a call
 const KEEP_ALIVE_MS = 60_000; // probes stop a NAT gateway from dropping the connection of a long, silent call
@@ -26,7 +26,7 @@ const originalFetch = globalThis.fetch;
 /** Returns a `fetch` for a URL, headers and a complete body. It uses the global one if the program has replaced that. */
 export function forwardingFetch(warn: (message: string) => void): typeof fetch {
   return (input, init) => {
-    if (unhookedFetch() !== originalFetch) return fetch(input, init);
+    if (unpatchedFetch() !== originalFetch) return fetch(input, init);
     const url = input as URL;
     let proxy: Proxy | undefined;
     try {

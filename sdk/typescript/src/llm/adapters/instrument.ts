@@ -24,7 +24,7 @@ import { copies, type Copy } from './copies.js';
 import { type FetchSettings, meteredFetch } from './fetch.js';
 import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
 import { reportMissed, type Why } from './missed.js';
-import { observe } from './other-libraries.js';
+import { patchFetch, patchHttpClients, restoreFetch } from './patches.js';
 
 const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
 
@@ -57,8 +57,6 @@ interface Outgoing {
   body: Partial<AsyncIterable<Uint8Array>> | null;
 }
 
-/** The function that each hook has replaced. */
-const replaced = new WeakMap<typeof fetch, typeof fetch>();
 /** The URL that the hook has inspected, and that the diagnostics channel is about to show. */
 const inspected = callStorage<string>();
 let entries: Entry[] = [];
@@ -78,15 +76,10 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
     if (other.accountant.label !== accountant.label) throw conflict(other, shared);
     accountants.push(other.accountant);
   }
-  const inner = globalThis.fetch;
-  if (typeof inner !== 'function') {
+  if (typeof globalThis.fetch !== 'function') {
     throw new ConfigError('instrument: there is no global fetch; restore globalThis.fetch before this call');
   }
-  if (!replaced.has(inner)) {
-    // A tracer may have marked its own wrapper, so that it is not installed twice.
-    globalThis.fetch = Object.assign((...args: FetchArguments) => route(inner, ...args), inner);
-    replaced.set(globalThis.fetch, inner);
-  }
+  patchFetch(route);
   entries.push({ accountant, coverage, settings });
   const own = entries.filter((each) => accountants.includes(each.accountant));
   const strict = own.some((each) => each.settings.strict) || settings.strict;
@@ -100,12 +93,7 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
 export function uninstrument({ label }: Accountant): void {
   entries = entries.filter(({ accountant }) => accountant.label !== label);
   idleMeters.delete(label);
-  if (entries.length === 0) globalThis.fetch = unhookedFetch();
-}
-
-/** Returns the global `fetch`, or the function that the hook has replaced. */
-export function unhookedFetch(): typeof fetch {
-  return replaced.get(globalThis.fetch) ?? globalThis.fetch;
+  if (entries.length === 0) restoreFetch();
 }
 
 function conflict({ accountant }: Entry, server: string): ConfigError {
@@ -224,7 +212,7 @@ export function watchRequests(): void {
   if (isWatching) return;
   isWatching = true;
   subscribe('undici:request:create', (message) => inspect((message as { request: Outgoing }).request));
-  observe((url, library) => {
+  patchHttpClients((url, library) => {
     if (library === 'websocket') return reportSocket(url);
     if (!isUnmetered(url)) return;
     const remedy = 'Pass their client meter.fetch, or send them to meter.endpoint';

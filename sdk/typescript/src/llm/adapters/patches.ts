@@ -1,21 +1,51 @@
 /**
- * Shows an observer the POST requests and WebSocket handshakes of `node:http` and `node:http2`, before they are sent.
+ * Patches the global `fetch` and Node's HTTP clients. The SDK makes no lasting patch anywhere else.
  *
- * axios, node-fetch and ws use the former, and the AWS SDK's client for Bedrock the latter. Node's diagnostics channels
- * show a request only once it is on its way. The hooks are never removed, since a tracer may have wrapped them.
+ * | Function | When | Why |
+ * | --- | --- | --- |
+ * | `globalThis.fetch` | From `instrument` until `uninstrument` | A model call passes through its meter. |
+ * | `write` and `end` of `ClientRequest` | The first `instrument` or replay check | A model call of axios, node-fetch or ws is reported or refused. |
+ * | `http2.connect` | The same | So is one of the AWS SDK's client for Bedrock. |
+ *
+ * Node's diagnostics channels show a request of those clients only once it is on its way. Their patches are never
+ * removed, since a tracer may have wrapped them.
  */
 
 import { ClientRequest } from 'node:http';
 import http2 from 'node:http2';
 import { syncBuiltinESMExports } from 'node:module';
 import type { Writable } from 'node:stream';
+import type { FetchArguments } from './fetch-arguments.js';
 
 /** `library` is `'websocket'` for a handshake. An error that it throws stops the request. */
 export type Observer = (url: URL, library: string) => void;
 
-export function observe(observer: Observer): void {
-  hookHttp(observer);
-  hookHttp2(observer);
+/** The function that each patch of `fetch` has replaced. */
+const replaced = new WeakMap<typeof fetch, typeof fetch>();
+
+/** Sends the calls of the global `fetch` to `route`, unless it is patched already. */
+export function patchFetch(route: (inner: typeof fetch, ...args: FetchArguments) => Promise<Response>): void {
+  const inner = globalThis.fetch;
+  if (replaced.has(inner)) return;
+  // A tracer may have marked its own wrapper, so that it is not installed twice.
+  globalThis.fetch = Object.assign((...args: FetchArguments) => route(inner, ...args), inner);
+  replaced.set(globalThis.fetch, inner);
+}
+
+/** Undoes `patchFetch`, unless a tracer has wrapped the patch. */
+export function restoreFetch(): void {
+  globalThis.fetch = unpatchedFetch();
+}
+
+/** Returns the global `fetch`, or the function that the patch has replaced. */
+export function unpatchedFetch(): typeof fetch {
+  return replaced.get(globalThis.fetch) ?? globalThis.fetch;
+}
+
+/** Shows an observer the POST requests and WebSocket handshakes of `node:http` and `node:http2`. Call it only once. */
+export function patchHttpClients(observer: Observer): void {
+  patchHttp(observer);
+  patchHttp2(observer);
 }
 
 /** A refusal destroys the request before any of its body is written. If it were thrown, clients would leak connections. */
@@ -29,7 +59,7 @@ function notify(observer: Observer, request: Writable, path: string, origin: str
 }
 
 /** A request is looked at with the first piece of its body, which is written by its caller. */
-function hookHttp(observer: Observer): void {
+function patchHttp(observer: Observer): void {
   const seen = new WeakSet<ClientRequest>();
   const inspect = (request: ClientRequest): void => {
     const isHandshake = String(request.getHeader('upgrade')).toLowerCase() === 'websocket';
@@ -47,7 +77,7 @@ function hookHttp(observer: Observer): void {
   }
 }
 
-function hookHttp2(observer: Observer): void {
+function patchHttp2(observer: Observer): void {
   const { connect } = http2;
   const connectObserved = (...args: Parameters<typeof connect>): http2.ClientHttp2Session => {
     const session = connect(...args);
