@@ -37,7 +37,7 @@ MUTANTS = {
     # A wait that a step had left open cancelled the step's task at a pause, even while that was writing the outcome.
     "pause-during-write": Mutant(
         "durable/engine/calls.py",
-        "is_running = routine.ending is None and routine in self.execution.routines",
+        "is_running = routine.state not in ENDED and routine in self.execution.routines",
         "is_running = True",
         "agent(step(parallel(timer(), raise_()), attempts=8))",
     ),
@@ -52,7 +52,7 @@ MUTANTS = {
     # A branch that had outlived a failed try went on beside the next one, so both ran its steps.
     "ended-try": Mutant(
         "durable/tries.py",
-        'routine.ending = "raised"',
+        'routine.state = "raised"',
         "pass",
         "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
     ),

@@ -23,8 +23,9 @@ from runstate.durable.history.content import shorten
 from runstate.durable.history.rules import Record
 from runstate.durable.history.ties import Traits
 from runstate.durable.state import step_names
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.changed_arguments import ChangedArguments, refuse_change
-from runstate.durable.state.routines import Routine
+from runstate.durable.state.routines import RAISED, Routine
 from runstate.durable.state.step_keys import key_fields, step_key
 from runstate.durable.tries import after_error, ends_attempt, error_to_record, is_final, run_function
 from runstate.durable.warnings.divergence import Made, describe
@@ -203,7 +204,7 @@ async def _own_error(
     routine = inner.routine
     if routine.pauses or isinstance(error, RetryLater):
         early_errors.forget_restart(routine)
-    is_failure = routine.has_raised and not (ends_attempt(error) or call.execution.check)
+    is_failure = routine.state in RAISED and not (ends_attempt(error) or call.execution.check)
     if routine.is_cut_short and not is_failure:
         raise call.interrupt() from None
     if isinstance(error, asyncio.CancelledError):
@@ -212,11 +213,11 @@ async def _own_error(
         raise error
     if call.execution.job.has_ended:  # which may be the cause, so the log must not blame the step
         raise call.interrupt() from None
-    if not routine.is_unwinding and after_error(routine, error):
+    if routine.phase is not Phase.UNWINDING and after_error(routine, error):
         raise call.interrupt() from None
     if ends_attempt(error):
         raise call.interrupt(error) from None
-    if routine.is_unwinding or routine.pauses:
+    if routine.phase is Phase.UNWINDING or routine.pauses:
         raise call.interrupt() from None
     gate.raise_if_cut_short_by_cap(inner)
     if call.execution.check is not None:
@@ -272,7 +273,7 @@ async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record
             await early_errors.restart_after(inner, error, unread)
             await early_errors.decline_after(call, start, error, unread)
         early_errors.report_unread(call, start, unread)
-    inner.routine.ending = "failed"
+    inner.routine.state = "failed"
     description = exceptions.describe(error_to_record(call.execution, error), call.execution.secrets)
     body = {"error": description, **_describe_changes(call, step)}
     if is_listed:  # the rebuilt error may lack the class that `non_retryable` lists

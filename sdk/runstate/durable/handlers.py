@@ -18,7 +18,7 @@ from runstate.durable.state import failed_steps, restarts, streaming
 from runstate.durable.state.attempt_end import HandlerEnd, Phase
 from runstate.durable.state.identity import next_try, report_try
 from runstate.durable.state.restarts import Restart
-from runstate.durable.state.routines import RUNNING, Execution, Routine
+from runstate.durable.state.routines import RAISED, RUNNING, Execution, Routine
 from runstate.durable.tries import after_error, ends_attempt, is_final, run_function
 from runstate.durable.warnings.idle_meters import warn_of_idle_meters
 from runstate.errors import DivergedError, RunstateError
@@ -81,9 +81,9 @@ async def _error_stands(call: DurableCall, error: BaseException) -> bool:
     execution = call.execution
     routine = call.routine
     how: HandlerEnd = "raised"
-    if routine.is_left or isinstance(error, Interrupted):
+    if routine.state == "left" or isinstance(error, Interrupted):
         how = "interrupted"
-    elif routine.has_raised and not ends_attempt(error):
+    elif routine.state in RAISED and not ends_attempt(error):
         how = "failed"
     has_failed = how == "failed"
     if routine.pauses and not has_failed:

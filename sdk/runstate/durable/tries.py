@@ -14,6 +14,7 @@ from runstate.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
 from runstate.durable.history.content import failure_text, shorten
 from runstate.durable.history.rules import HANDLER
 from runstate.durable.state import polls
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.restarts import Restart
 from runstate.durable.state.routines import OTHER_JOBS, Execution, Routine, current_runner
 from runstate.errors import RunstateError
@@ -48,7 +49,7 @@ async def run_function(call: DurableCall, function: Callable[[], Awaitable[T]]) 
         _note_returned(routine)
         routine.skip_notes()
         await turns.wait_for_turn(call, None)
-        if not (routine.is_cut_short or routine.is_unwinding):
+        if not (routine.is_cut_short or routine.phase is Phase.UNWINDING):
             gate.raise_if_timed_out_in_replay(call)
             _raise_if_model_has_failed(routine)
     except Exception as error:
@@ -68,7 +69,7 @@ async def _call(call: DurableCall, function: Callable[[], Awaitable[T]]) -> T:
             return await function()
     except Exception as error:
         with call.store.lock:
-            has_gap = routine.replay.is_unordered and not routine.is_left
+            has_gap = routine.replay.is_unordered and routine.state != "left"
         if has_gap and classify(error).job == "postpone":
             routine.skip_notes()
             with call.store.lock:
@@ -79,9 +80,9 @@ async def _call(call: DurableCall, function: Callable[[], Awaitable[T]]) -> T:
 
 def _note_returned(routine: Routine) -> None:
     with routine.execution.store.lock:
-        if routine.is_left:
+        if routine.state == "left":
             return
-        routine.ending = "returned"
+        routine.state = "returned"
     if pauses := routine.pauses:
         remedy = "Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
         if pauses[0].name == OTHER_JOBS:
@@ -96,11 +97,11 @@ def _note_raised(routine: Routine, error: Exception) -> None:
     """A step's failure takes precedence over its waits, or it would stay hidden until somebody has answered them."""
     execution = routine.execution
     with execution.store.lock:
-        if routine.is_left:
+        if routine.state == "left":
             return
-        routine.ending = "raised"
+        routine.state = "raised"
         routine.wake_all()  # their turns may never come
-        is_interrupted = routine.is_unwinding or execution.job.has_ended
+        is_interrupted = routine.phase is Phase.UNWINDING or execution.job.has_ended
         if routine.number != HANDLER and not (is_interrupted or execution.check or ends_attempt(error)):
             execution.end.withdraw(routine.pauses)
             routine.forget_job_waits()
@@ -109,7 +110,7 @@ def _note_raised(routine: Routine, error: Exception) -> None:
 def _undo_polls_after_early_error(routine: Routine) -> None:
     """A late ending may be the cause of the error, which must then be neither recorded nor counted."""
     execution = routine.execution
-    if routine.is_unwinding or early_errors.find_unread(routine) is None:
+    if routine.phase is Phase.UNWINDING or early_errors.find_unread(routine) is None:
         return
     with execution.store.lock:
         ending = polls.undo(execution.store, routine.numbers)

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from runstate._core.runtime import clock
 from runstate._core.runtime.signals import Flag, Signal, call_in
 from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.routines import Routine
 
 # A branch may take this long between two calls, and then this many turns of the event loop. Time alone would not do,
@@ -30,7 +31,7 @@ async def let_siblings_continue(routine: Routine, wait: Wait, *, blocking: bool)
     """Return once the interrupt may reach the routine's code. `wait` is that of the interrupted call."""
     execution = routine.execution
     turns = 0
-    while routine.has_branches and not routine.is_closed and turns < IDLE_TURNS:
+    while routine.has_branches and routine.phase < Phase.CLOSED and turns < IDLE_TURNS:
         active_at = routine.active_at
         if execution.is_overdue or (blocking and in_a_loop()):
             execution.end.close()
@@ -46,7 +47,7 @@ async def let_siblings_continue(routine: Routine, wait: Wait, *, blocking: bool)
 async def let_error_spread(routine: Routine, wait: Wait, *, blocking: bool) -> None:
     """Return once a branch may start a call. `wait` is that of the call."""
     turns = 0
-    while routine.error_at is not None and not routine.is_closed and not (blocking and in_a_loop()):
+    while routine.error_at is not None and routine.phase < Phase.CLOSED and not (blocking and in_a_loop()):
         if seconds_to_spread(routine):
             turns = 0
             await wait(routine.execution.end.closed, IDLE_SECONDS / 2)

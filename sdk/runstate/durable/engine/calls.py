@@ -24,9 +24,10 @@ from runstate.durable.engine.queue_slots import QUEUE_SLOTS
 from runstate.durable.history.content import failure_text, shorten
 from runstate.durable.history.exceptions import REDACTED
 from runstate.durable.history.rules import STARTS, Kind, Record
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.line import Place
 from runstate.durable.state.restarts import Restart
-from runstate.durable.state.routines import Routine, current_runner
+from runstate.durable.state.routines import ENDED, Routine, current_runner
 from runstate.durable.warnings.divergence import Made, Unmatched, digest
 from runstate.errors import RunstateError
 
@@ -271,8 +272,9 @@ class DurableCall:
         """Let the interrupt reach the routine's code. Return whether that is async."""
         routine = self.routine
         with self.store.lock:
-            is_running = routine.ending is None and routine in self.execution.routines
-            routine.is_left |= routine.ending is None
+            is_running = routine.state not in ENDED and routine in self.execution.routines
+            if routine.state == "running":
+                routine.state = "left"
             if is_running and self.execution.end.is_pausing:
                 routine.give_ups.withdraw_waits()
         # A framework may run the call in a task that nobody awaits. But once a step's function has ended, its task
@@ -284,7 +286,7 @@ class DurableCall:
     @property
     def has_given_up(self) -> bool:
         """Call this after a cancellation. Return whether the program is its cause, and not the end of the attempt."""
-        return not (self.blocking or self.routine.is_unwinding or self.execution.job.is_aborted)
+        return not (self.blocking or self.routine.phase is Phase.UNWINDING or self.execution.job.is_aborted)
 
     def _note_cancelled(self) -> None:
         routine = self.routine
@@ -293,7 +295,7 @@ class DurableCall:
             return
         self.abandoned_after = clock.monotonic() - self.began_at
         with self.store.lock:
-            if self._new_key is not None and routine.ending is None and self.execution.check is None:
+            if self._new_key is not None and routine.state not in ENDED and self.execution.check is None:
                 routine.give_ups.record(self._new_key, self.abandoned_after, by_timer=not routine.line.is_reacting())
             if self.start is not None and self.execution.check is None:
                 self.abandoned.set()

@@ -8,14 +8,15 @@ from typing import Any
 
 from runstate._core.runtime.frames import joins
 from runstate._core.runtime.reporting import report, report_once
-from runstate.durable.state.routines import Routine
+from runstate.durable.state.attempt_end import Phase
+from runstate.durable.state.routines import ENDED, Routine
 
 
 def warn_of_calls(routine: Routine) -> None:
     """Report the unrecorded calls that are still running when a pause leaves the routine."""
     execution = routine.execution
     names = ", ".join(sorted({call.name for call in routine.busy.copy()} - {""}))
-    if names and execution.is_overdue and execution.end.is_pausing and not routine.is_unwinding:
+    if names and execution.is_overdue and execution.end.is_pausing and routine.phase is not Phase.UNWINDING:
         report(
             f"job {execution.task_id} pauses for a message before {names} has finished, so that "
             f"may start again at its next wake. After a wait, other branches continue for {execution.stall_seconds:g} "
@@ -26,8 +27,8 @@ def warn_of_calls(routine: Routine) -> None:
 async def warn_of_plain_code(routine: Routine) -> None:
     """Report the program's own work and timers, which a pause is about to cancel. Call it from the interrupted task."""
     execution = routine.execution
-    is_sleeping = execution.end.is_pausing and execution.end.restart is None and not routine.is_unwinding
-    root = routine.task if routine.ending is None else None
+    is_sleeping = execution.end.is_pausing and execution.end.restart is None and routine.phase is not Phase.UNWINDING
+    root = routine.task if routine.state not in ENDED else None
     if not is_sleeping or routine.is_inspected or root is None or root.get_loop() is not asyncio.get_running_loop():
         return
     routine.is_inspected = True  # or each of a thousand parallel waits would look at all the others

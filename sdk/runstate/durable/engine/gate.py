@@ -21,7 +21,9 @@ from runstate.durable.engine import branches, overtaking, passing_errors, turns
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.engine.queue_slots import QUEUE_SLOTS
 from runstate.durable.history.rules import HANDLER
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.restarts import LEFT_BEHIND, Restart
+from runstate.durable.state.routines import RAISED
 from runstate.durable.warnings.divergence import describe
 from runstate.errors import RunstateError
 
@@ -52,7 +54,7 @@ async def live_in_task(call: DurableCall, work: Callable[[], Coroutine[Any, Any,
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:
-        if not (outlives_caller or call.routine.is_interrupted):
+        if not (outlives_caller or call.routine.phase >= Phase.INTERRUPTED):
             task.cancel()
         raise
     return task.result()
@@ -62,7 +64,7 @@ async def admit_next_try(call: DurableCall) -> None:
     """Wait until a step, which still counts as running, may start another try."""
     await _confirm(call)
     # The step is a call in progress, so it may finish although the step around it has raised.
-    if call.execution.end.closed.is_set() or call.execution.job.has_ended or call.routine.is_unwinding:
+    if call.execution.end.closed.is_set() or call.execution.job.has_ended or call.routine.phase is Phase.UNWINDING:
         _warn_if_left_behind(call)
         raise call.interrupt()
     _check_attempt(call)
@@ -107,7 +109,7 @@ def _admit(call: DurableCall) -> None:
     assert call.made is not None
     if call.execution.is_outlived and call.made.kind in ("step", "model"):
         return  # background work, which has found its routine just before the handler returned
-    if routine.is_closed:
+    if routine.phase >= Phase.CLOSED:
         _warn_if_left_behind(call)
         raise call.interrupt()
     _check_attempt(call)
@@ -135,9 +137,9 @@ def refuse_if_ended(call: DurableCall) -> None:
     routine = call.routine
     assert call.made is not None
     is_wait = call.made.kind in ("wait", "question")
-    if routine.number == HANDLER or not (routine.has_raised or (is_wait and routine.is_orphaned)):
+    if routine.number == HANDLER or not (routine.state in RAISED or (is_wait and routine.is_orphaned)):
         return
-    if call.start is None and all(each.ending != "raised" for each in routine.lineage()):  # or a next try makes it
+    if call.start is None and all(each.state != "raised" for each in routine.lineage()):  # or a next try makes it
         report_once(
             f"job {call.execution.task_id} has stopped a branch before {describe(call.made)}, because the step that "
             "had started the branch has ended or lost its caller. To let all branches finish, await them in that step.",
@@ -192,10 +194,10 @@ def _warn_if_left_behind(call: DurableCall) -> None:
     made = call.made
     if made is None or not execution.end.is_pausing:
         return
-    if routine.is_left:
+    if routine.state == "left":
         is_late = made.kind != "model" and sys.exc_info()[1] is None
     else:
-        is_late = routine.is_unwinding or execution.is_overdue
+        is_late = routine.phase is Phase.UNWINDING or execution.is_overdue
     if is_late and execution.end.restarts_for_late_calls(has_appended=call.store.has_appended):
         execution.end.note_restart(Restart(LEFT_BEHIND))
     elif is_late and any(each.topics for each in routine.lineage()):  # a pause for jobs wakes by itself

@@ -42,7 +42,7 @@ class HoldUpWatch:
 
     def _find_held_up(self) -> Routine | None:
         """Return the handler if an interrupted routine is running, and no step except those around it."""
-        left = [routine for routine in list(self._execution.routines) if routine.is_left]
+        left = [routine for routine in list(self._execution.routines) if routine.state == "left"]
         if not left:
             return None
         *_, handler = left[0].lineage()

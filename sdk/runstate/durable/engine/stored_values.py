@@ -15,6 +15,7 @@ from runstate._core.transport.encoding import drop_none
 from runstate._core.values import payloads
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.history.rules import Record
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.restarts import LEFT_BEHIND, Restart
 from runstate.durable.state.routines import ROUTINE, Execution
 from runstate.errors import RunstateError
@@ -45,7 +46,7 @@ async def load(call: DurableCall, payload_store: str | None, data: Any) -> None:
         raise call.interrupt(error) from None
     finally:
         # A pause has given up on this branch, and nothing else would wake the job for it.
-        if call.execution.end.has_pause and call.routine.is_closed:
+        if call.execution.end.has_pause and call.routine.phase >= Phase.CLOSED:
             call.execution.end.note_restart(Restart(LEFT_BEHIND))
 
 

@@ -14,6 +14,8 @@ from runstate.durable.engine.branches import IDLE_SECONDS
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.engine.stuck import end_stuck_replay
 from runstate.durable.history.rules import STARTS, Record
+from runstate.durable.state.attempt_end import Phase
+from runstate.durable.state.routines import RAISED
 from runstate.durable.warnings.divergence import describe
 from runstate.errors import DivergedError
 
@@ -34,7 +36,7 @@ async def wait_for_turn(call: DurableCall, record: Record | None, *, own: Record
             if routine.replay.is_next(record):
                 return
             # A step's next try makes the calls that its last one has left out.
-            if execution.end.closed.is_set() or execution.job.has_ended or routine.has_raised:
+            if execution.end.closed.is_set() or execution.job.has_ended or routine.state in RAISED:
                 raise call.interrupt()
             awaited = routine.replay.awaited
             assert awaited is not None
@@ -119,7 +121,7 @@ async def let_replays_finish(call: DurableCall) -> None:
     execution = call.execution
     while execution.is_replaying() and execution.now() < execution.progress_at + CERTAIN_STALL_SECONDS:
         await call.wait(execution.end.closed, IDLE_SECONDS / 10)
-        if call.routine.is_closed:
+        if call.routine.phase >= Phase.CLOSED:
             return
 
 

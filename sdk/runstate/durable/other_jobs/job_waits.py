@@ -18,8 +18,8 @@ from runstate._core.work.job_context import job_in
 from runstate._core.work.pool_work import POOL_JOB
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.history.rules import HANDLER
-from runstate.durable.state.attempt_end import TARGETS_MAX
-from runstate.durable.state.routines import Execution, JobWait
+from runstate.durable.state.attempt_end import TARGETS_MAX, Phase
+from runstate.durable.state.routines import ENDED, Execution, JobWait
 from runstate.errors import RunstateError
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ async def open_wait(
         wait.until = min(noted, default=now + seconds)
         wait.is_overdue = has_callbacks and wait.is_resumed and wait.until <= now
         wait.expires_at = clock.monotonic() + wait.until - now
-    if routine.ending is None or routine.number == HANDLER:  # nobody awaits what a step has left behind
+    if routine.state not in ENDED or routine.number == HANDLER:  # nobody awaits what a step has left behind
         call.execution.job_waits[wait] = None
     try:
         yield wait
@@ -58,7 +58,7 @@ async def open_wait(
         routine.active_at = clock.monotonic()
         # Even a wait that has ended must wake the job if its caller can no longer act on that.
         is_unneeded = routine.is_orphaned and not routine.pauses
-        if is_unneeded or not (routine.is_closed or wait.released.is_set()):
+        if is_unneeded or (routine.phase < Phase.CLOSED and not wait.released.is_set()):
             call.execution.job_waits.pop(wait, None)
             call.execution.end.note_job_ended()
 

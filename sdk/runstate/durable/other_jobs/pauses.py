@@ -16,7 +16,7 @@ from runstate._core.runtime.reporting import report_once
 from runstate.durable.engine.branches import IDLE_TURNS
 from runstate.durable.state.attempt_end import TARGETS_MAX, Phase
 from runstate.durable.state.restarts import Restart
-from runstate.durable.state.routines import OTHER_JOBS, Execution, JobWait, Routine
+from runstate.durable.state.routines import OTHER_JOBS, RAISED, Execution, JobWait, Routine
 from runstate.errors import RunstateError
 
 PAUSE_SECONDS_MAX = 86_400  # the job then reports its waits again, in case it has paused in a cycle
@@ -36,7 +36,7 @@ class Pauser:
     async def check(self) -> None:
         execution = self._execution
         for wait in self._blocked():
-            if wait.routine.is_left:  # its thread would keep the routine from ending
+            if wait.routine.state == "left":  # its thread would keep the routine from ending
                 wait.released.set()
         if not (waits := self._blocked()):
             return
@@ -63,7 +63,7 @@ class Pauser:
         if not routines or clock.monotonic() < max(routine.active_at for routine in routines) + seconds:
             return False
         *_, handler = waits[0].routine.lineage()
-        if any(routine.has_raised for routine in routines - {handler}):
+        if any(routine.state in RAISED for routine in routines - {handler}):
             return False  # the next try of that step has work to do, and `_yield_to_failure` lets it start
         steps = len(routines) - 1  # each of which counts as running, and as a busy call while it has a caller
         calls = sum(len(routine.busy) for routine in routines)
@@ -108,8 +108,8 @@ class Pauser:
         execution = self._execution
         for wait in self._blocked():
             *steps, handler = wait.routine.lineage()
-            repeated = list(takewhile(lambda step: not step.has_raised, steps))
-            has_ended = len(repeated) < len(steps) or handler.has_raised or execution.end.interrupt is not None
+            repeated = list(takewhile(lambda step: step.state not in RAISED, steps))
+            has_ended = len(repeated) < len(steps) or handler.state in RAISED or execution.end.interrupt is not None
             may_restart = (wait.can_yield and len(repeated) <= 1) or execution.settings.pause_seconds is not None
             if not (steps and has_ended):
                 continue

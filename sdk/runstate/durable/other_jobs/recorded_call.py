@@ -19,6 +19,7 @@ from runstate.durable.history.rules import Record, timeouts_of
 from runstate.durable.other_jobs import children, job_waits
 from runstate.durable.other_jobs.children import Child, Task, is_unfinished
 from runstate.durable.state import polls
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.gaps import Contender
 from runstate.durable.state.line import Place
 from runstate.durable.state.recorded_results import has_succeeded
@@ -95,7 +96,7 @@ class RecordedCall:
                 return
             if own is not None and own is not self._answer:
                 turns.note_unexpected_timeout(call, describe(own))
-            elif not self._routine.is_closed:
+            elif self._routine.phase < Phase.CLOSED:
                 with suppress(RunstateError):  # a full history fails at its next call
                     now = clock.monotonic()
                     self._results.note_miss(self._name, self._number, call.began_at, now, has_given_up=True)
@@ -289,7 +290,7 @@ class RecordedCall:
     async def _let_earlier_outcomes_pass(self) -> None:
         """During a replay, a new note is placed before the awaited record. So that must not be ahead in the line."""
         routine = self._routine
-        while routine.replay.awaited is not None and not routine.is_closed and self._answer is None:
+        while routine.replay.awaited is not None and routine.phase < Phase.CLOSED and self._answer is None:
             ahead = None if self._loop is None else routine.line.last(self._loop)
             if ahead is None and self._contender is not None:
                 with self._store.lock:
@@ -304,7 +305,7 @@ class RecordedCall:
         results = self._results
         with self._writing():
             is_own = self._answer is None
-            if is_own and not self._routine.is_closed:  # otherwise no call can follow
+            if is_own and self._routine.phase < Phase.CLOSED:  # otherwise no call can follow
                 self._write(found)
             if self._answer is None:
                 results.pending[self._name].remove(self._take_answer)

@@ -27,12 +27,13 @@ HandlerEnd = Literal["returned", "failed", "raised", "interrupted"]
 
 
 class Phase(IntEnum):
-    """How far an attempt has come."""
+    """How far an attempt or one of its routines has come. No call starts from CLOSED on."""
 
     OPEN = auto()
     PAUSING = auto()  # a wait has found no message, and other branches continue
     CLOSED = auto()  # no further call may start
     INTERRUPTED = auto()  # the error that ends the attempt is known
+    UNWINDING = auto()  # of a routine only: an interrupt may be the cause of an error or a cancellation in it
 
 
 @dataclass(frozen=True, eq=False)

@@ -25,7 +25,7 @@ from runstate.durable.history.embeddings import Embeddings
 from runstate.durable.history.facts import Facts
 from runstate.durable.history.rules import HANDLER, Record, Replay
 from runstate.durable.history.store import Store
-from runstate.durable.state.attempt_end import AttemptEnd, Pause
+from runstate.durable.state.attempt_end import AttemptEnd, Pause, Phase
 from runstate.durable.state.changed_arguments import Restored
 from runstate.durable.state.give_ups import GiveUps
 from runstate.durable.state.line import Line
@@ -37,8 +37,16 @@ from runstate.errors import NonRetryableError
 from runstate.streams.choices import Choice
 
 CheckMode = Literal["history", "result"]
-# How the function of a routine has ended by itself. A step has "failed" once no further try follows its error.
-Ending = Literal["returned", "raised", "failed"]
+# How far the function of a routine has come. DESIGN.md has the diagram.
+State = Literal[
+    "running",
+    "left",  # an interrupt has reached its code, which may then close what its calls use
+    "returned",
+    "raised",  # an error of its own
+    "failed",  # it is a step that has raised, and no further try follows
+]
+RAISED: tuple[State, ...] = ("raised", "failed")
+ENDED: tuple[State, ...] = ("returned", *RAISED)  # by itself
 
 _routine: ContextVar[Routine | None] = call_variable("runstate_routine", None)
 OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Pause.name`
@@ -263,9 +271,8 @@ class Routine:
         name: The name of a step, or "" for the handler.
         key: The same for its idempotency key.
         abandoned: Set if the caller of its step has given up, so that no replay reaches its waits.
-        ending: How its function has ended, or None if that is running or was interrupted.
+        state: How far its function has come.
         cut_calls: Its own calls that were interrupted.
-        is_left: Whether an interrupt has reached its code, which may then close what its calls use.
         task: The task that runs it, or None if it is synchronous.
         runner: That task or its thread. None after a cancelled call, whose missing record would look like a divergence.
         unmatched: Its calls that had no record although records were left.
@@ -314,9 +321,8 @@ class Routine:
             )
             execution.replays[number] = self.replay
         self.line = Line()
-        self.ending: Ending | None = None
+        self.state: State = "running"
         self.cut_calls: set[object] = set()
-        self.is_left = False
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
@@ -352,9 +358,14 @@ class Routine:
         return [each.number for each in self.lineage()]
 
     @property
-    def has_raised(self) -> bool:
-        """Whether its function has raised an error of its own."""
-        return self.ending in ("raised", "failed")
+    def phase(self) -> Phase:
+        """The phase for the calls in it: that of the attempt, or a later one."""
+        end = self.execution.end
+        if any(each.state == "left" for each in self.lineage()) or not (end.interrupt is None or end.is_postponed):
+            return Phase.UNWINDING
+        if self.state in RAISED or self.execution.job.has_ended:
+            return max(end.phase, Phase.CLOSED)
+        return end.phase
 
     @property
     def is_cut_short(self) -> bool:
@@ -362,27 +373,10 @@ class Routine:
         return bool(self.cut_calls or self.pauses)
 
     @property
-    def is_interrupted(self) -> bool:
-        """Whether it or the whole attempt is interrupted, so that the next attempt would repeat a cancelled call."""
-        return self.execution.end.interrupt is not None or self.is_unwinding
-
-    @property
-    def is_unwinding(self) -> bool:
-        """Whether an interrupt may be the cause of an error or a cancellation in it."""
-        end = self.execution.end
-        return any(each.is_left for each in self.lineage()) or not (end.interrupt is None or end.is_postponed)
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether no further call may start in it."""
-        execution = self.execution
-        return self.has_raised or execution.end.closed.is_set() or execution.job.has_ended or self.is_unwinding
-
-    @property
     def is_orphaned(self) -> bool:
         """Whether a step around it has ended or lost its caller, so that no code could read an answer."""
         steps = (each for each in self.lineage() if each.number != HANDLER)
-        return any(step.ending is not None or step.abandoned.is_set() for step in steps)
+        return any(step.state in ENDED or step.abandoned.is_set() for step in steps)
 
     @property
     def pauses(self) -> list[Pause]:
@@ -444,7 +438,7 @@ class Routine:
                 yield
         finally:
             execution.routines.discard(self)
-            if not (self.is_cut_short or self.is_closed):
+            if self.phase < Phase.CLOSED and not self.is_cut_short:
                 self.forget_job_waits()
                 if execution.store.stream is not None:
                     with execution.store.lock:

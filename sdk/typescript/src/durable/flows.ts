@@ -17,8 +17,9 @@ import { describe, type Description, rebuild } from './history/exceptions.js';
 import type { Body, CallMatch, HistoryRecord } from './history/rules.js';
 import type { Traits } from './history/ties.js';
 import { recordValue, restoreValue } from './history/values.js';
+import { Phase } from './state/attempt-end.js';
 import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
-import { type Execution, type NotedCall, Routine } from './state/routines.js';
+import { type Execution, type NotedCall, Routine, THROWN } from './state/routines.js';
 import { keyFields, stepKey } from './state/step-keys.js';
 import { startFields } from './state/step-names.js';
 import { afterError, endsAttempt, isCutShort, isFinal, runFunction } from './tries.js';
@@ -159,7 +160,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   const [outcome] = await Promise.allSettled([regions.run(region, () => runFunction(inner, () => step.run(key)))]);
   if (inner.pauses.length > 0) forgetRestart(inner);
   const isFailure =
-    outcome.status === 'rejected' && inner.hasThrown && !(endsAttempt(outcome.reason) || execution.check);
+    outcome.status === 'rejected' && THROWN.has(inner.state) && !(endsAttempt(outcome.reason) || execution.check);
   if ((isCutShort(inner, region) && !isFailure) || execution.job.signal.aborted) throw routine.interrupt();
   if (outcome.status === 'fulfilled') {
     throwIfCutShortByCap(inner);
@@ -177,9 +178,9 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   }
   const error: unknown = outcome.reason;
   if (error instanceof RetryLater) forgetRestart(inner);
-  if (!execution.isUnwinding() && afterError(inner, error)) throw routine.interrupt();
+  if (routine.phase !== Phase.UNWINDING && afterError(inner, error)) throw routine.interrupt();
   if (endsAttempt(error)) throw routine.interrupt(error);
-  if (execution.isUnwinding() || inner.pauses.length > 0) throw routine.interrupt();
+  if (routine.phase === Phase.UNWINDING || inner.pauses.length > 0) throw routine.interrupt();
   throwIfCutShortByCap(inner);
   if (execution.check) {
     const problem = `${describeCall(start)} throws before its last record: ${describeError(error)}`;
@@ -200,7 +201,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
       declineAfter(routine, start, error, unread);
     }
     if (unread) reportUnread(routine, start, unread);
-    inner.ending = 'failed';
+    inner.state = 'failed';
     const body = { error: describe(error, step.errors, execution.secrets), listed: listed || undefined };
     return routine.append({ ...fields, failed: true }, { ...body, ...describeChanges(execution, step) });
   }

@@ -14,7 +14,7 @@ import { type HandlerEnd, Phase } from './state/attempt-end.js';
 import { findFailedSteps, showFailedSteps } from './state/failed-steps.js';
 import { nextTry, reportTry } from './state/identity.js';
 import { limitRestart, Restart } from './state/restarts.js';
-import { type Execution, Routine, runningAttempts } from './state/routines.js';
+import { type Execution, Routine, runningAttempts, THROWN } from './state/routines.js';
 import { showResult } from './state/streaming.js';
 import { afterError, endsAttempt, isFinal, runFunction, verdictOn } from './tries.js';
 import { warnOfIdleMeters } from './warnings/idle-meters.js';
@@ -73,9 +73,9 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   throw await finalInterrupt(execution).finally(() => job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]));
 }
 
-function endOf({ hasThrown }: Routine, outcome: PromiseSettledResult<unknown>): HandlerEnd {
+function endOf({ state }: Routine, outcome: PromiseSettledResult<unknown>): HandlerEnd {
   if (outcome.status === 'fulfilled') return 'returned';
-  if (!hasThrown) return 'interrupted';
+  if (!THROWN.has(state)) return 'interrupted';
   return endsAttempt(outcome.reason) ? 'raised' : 'failed';
 }
 

@@ -10,6 +10,7 @@ import { waitForTurn } from './engine/turns.js';
 import { failureText, shorten } from './history/content.js';
 import { HANDLER } from './history/rules.js';
 import { LOGGED_CHARACTERS } from './history/store.js';
+import { Phase } from './state/attempt-end.js';
 import { beginPolls, undoPolls } from './state/polls.js';
 import { Restart } from './state/restarts.js';
 import { type Execution, OTHER_JOBS, type Routine, routines } from './state/routines.js';
@@ -45,13 +46,13 @@ export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Pr
       if (routine.replay.isUnordered && isPostponement(error)) await waitForOvertaken(routine);
       throw error;
     }
-    routine.ending = 'returned';
+    routine.state = 'returned';
     routine.skipNotes();
     await waitForTurn(routine, undefined);
     // A client may end a stream at its timeout without reading the error, which is then not recorded yet.
     const aborted = [...routine.responses].flatMap(([ended, stream]) => (stream.isAborted() ? [ended] : []));
     await Promise.allSettled(aborted);
-    if (!(isCutShort(routine, region) || execution.isUnwinding(region))) throwIfModelHasFailed(routine);
+    if (!(isCutShort(routine, region) || routine.phase === Phase.UNWINDING)) throwIfModelHasFailed(routine);
     return value;
   } catch (error) {
     // After an abort, the function may still be running.
@@ -82,7 +83,7 @@ export function isCutShort(routine: Routine, { state }: Region): boolean {
 
 /** If its function has ended by itself, nobody awaits the waits for jobs that it leaves open, and no part follows. */
 function noteEnd(routine: Routine, region: Region): void {
-  if (isCutShort(routine, region) || routine.isClosed) return;
+  if (isCutShort(routine, region) || routine.phase >= Phase.CLOSED) return;
   forgetJobWaits(routine);
   routine.execution.store.stream?.endRoutine(routine.number, routine.streamParts);
 }
@@ -98,9 +99,9 @@ function forgetJobWaits(routine: Routine): void {
 /** A step's failure takes precedence over its waits, or it would stay hidden until somebody has answered them. */
 function noteThrown(routine: Routine, error: unknown): void {
   const { execution } = routine;
-  routine.ending = 'threw';
+  routine.state = 'threw';
   routine.wakeAll(); // their turns may never come
-  if (routine.number === HANDLER || execution.isUnwinding() || execution.check || endsAttempt(error)) return;
+  if (routine.number === HANDLER || routine.phase === Phase.UNWINDING || execution.check || endsAttempt(error)) return;
   execution.end.withdraw(routine.pauses);
   forgetJobWaits(routine);
 }
@@ -108,7 +109,7 @@ function noteThrown(routine: Routine, error: unknown): void {
 /** A late ending may be the cause of the error, which must then be neither recorded nor counted. */
 function undoPollsAfterEarlyError(routine: Routine): void {
   const { execution } = routine;
-  if (execution.isUnwinding() || !findUnread(routine)) return;
+  if (routine.phase === Phase.UNWINDING || !findUnread(routine)) return;
   const ending = undoPolls(execution.store, routine.numbers);
   if (ending) execution.end.stop(ending);
 }

@@ -2,6 +2,7 @@
 
 import { checkName, checkWork, show } from '../config/arguments.js';
 import { currentJob } from '../core/work/job-context.js';
+import { Phase } from '../durable/state/attempt-end.js';
 import { type Routine, routines } from '../durable/state/routines.js';
 import { ConfigError } from '../errors.js';
 import { warnIfUnstreamed } from '../runs/owners.js';
@@ -32,9 +33,9 @@ export function part(name: string, fn: (write: (text: string) => void) => unknow
     parts.get(routine)?.write(text);
   };
   const end = (): void => {
-    const execution = routines.getStore()?.execution;
+    const routine = routines.getStore();
     // An interrupt may have cut the block short, and the next attempt then continues the part.
-    if (execution && !execution.job.signal.aborted && !execution.isUnwinding()) opened?.end();
+    if (routine && !routine.execution.job.signal.aborted && routine.phase !== Phase.UNWINDING) opened?.end();
   };
   let result: unknown;
   try {

@@ -15,6 +15,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
 from runstate.durable.history.store import Store
 from runstate.durable.other_jobs import job_waits, pauses
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.routines import ROUTINE, JobWait
 from runstate.queues.gather.gather_group import Group
 from tests.sdk.durable.scene import until, wait_for
@@ -258,7 +259,8 @@ def test_a_poll_that_ends_just_as_the_pause_begins_returns_nothing():
 
 @pytest.mark.parametrize(("has_paused", "kept"), [(True, 1), (False, 0)])
 def test_a_wait_that_has_lost_its_caller_wakes_the_job_only_if_it_has_paused(has_paused, kept):
-    call = Mock(routine=Mock(ending=None, is_orphaned=True, pauses=["other jobs"] if has_paused else []))
+    pauses = ["other jobs"] if has_paused else []
+    call = Mock(routine=Mock(state="running", phase=Phase.CLOSED, is_orphaned=True, pauses=pauses))
     call.execution.job_waits = {}
     call.execution.job.delivery.message = {"taskId": "lead"}
 

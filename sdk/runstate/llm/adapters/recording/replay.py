@@ -25,6 +25,7 @@ from runstate.durable.engine import gate, turns
 from runstate.durable.engine.calls import DurableCall, run_blocking
 from runstate.durable.history import exceptions
 from runstate.durable.history.rules import Record
+from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.restarts import Restart
 from runstate.durable.state.routines import Routine, outside_history
 from runstate.durable.tries import ends_attempt
@@ -273,7 +274,7 @@ class RecordedCall:
         call = self._call
         # If an interrupt may be the cause, the call finishes, because the next attempt would pay for it again.
         has_ended = response.is_closed or reader.finished or reader.failed
-        if has_ended or call.routine.is_interrupted or call.execution.job.has_ended:
+        if has_ended or call.routine.phase >= Phase.INTERRUPTED or call.execution.job.has_ended:
             return
         self._cut_after = clock.monotonic() - self._began_at
         if not call.blocking:
@@ -369,7 +370,7 @@ class RecordedCall:
         if error is not None:
             if ends_attempt(error) or isinstance(error, (StoppedError, LeaseLostError)):
                 raise call.interrupt(error)
-            if call.routine.is_unwinding:
+            if call.routine.phase is Phase.UNWINDING:
                 raise call.interrupt()
             body["error"] = exceptions.describe(error, self._secrets)
             replacement = None if body["error"] == exceptions.describe(error) else exceptions.rebuild(body["error"])

@@ -12,8 +12,9 @@ import { timings } from '../../core/runtime/timings.js';
 import { RetryLater } from '../../core/work/delays.js';
 import { regions } from '../../core/work/regions.js';
 import { HANDLER, type HistoryRecord } from '../history/rules.js';
+import { Phase } from '../state/attempt-end.js';
 import { LEFT_BEHIND, Restart } from '../state/restarts.js';
-import { deferredSlots, type NotedCall, OTHER_JOBS, type Routine } from '../state/routines.js';
+import { deferredSlots, type NotedCall, OTHER_JOBS, type Routine, THROWN } from '../state/routines.js';
 import { describe } from '../warnings/divergence.js';
 import { openStart } from './overtaking.js';
 import { discardDoubted } from './passing-errors.js';
@@ -40,7 +41,7 @@ export async function live<T>(
   if (routine.errorAt !== undefined) await regions.getStore()!.track(letErrorSpread(routine));
   if (job.delivery.lease.isInGrace) await confirm(routine);
   refuseIfEnded(routine, call, start);
-  if (routine.isClosed) {
+  if (routine.phase >= Phase.CLOSED) {
     warnIfLeftBehind(routine, call);
     throw routine.interrupt();
   }
@@ -65,7 +66,7 @@ function runAhead<T>(routine: Routine, work: () => Promise<T>): Promise<T> {
  * Otherwise the branch that gets the failed one's permit would start a step, which makes the error final.
  */
 async function letErrorSpread(routine: Routine): Promise<void> {
-  for (let at = routine.errorAt; at !== undefined && !routine.isClosed; at = routine.errorAt) {
+  for (let at = routine.errorAt; at !== undefined && routine.phase < Phase.CLOSED; at = routine.errorAt) {
     await sleep(Math.max(at + SPREAD_MS - now(), 0), routine.execution.end.closed).catch(() => {});
     await setImmediate();
     if (routine.errorAt === at) routine.errorAt = undefined;
@@ -78,7 +79,7 @@ export async function admitNextTry(routine: Routine): Promise<void> {
   const { lease } = execution.job.delivery;
   if (lease.isInGrace) await confirm(routine);
   // The step is a call in progress, so it may finish although the step around it has thrown.
-  if (execution.end.closed.aborted || lease.isLost || execution.isUnwinding()) throw routine.interrupt();
+  if (execution.end.closed.aborted || lease.isLost || routine.phase === Phase.UNWINDING) throw routine.interrupt();
   checkAttempt(routine);
 }
 
@@ -103,8 +104,8 @@ function checkAttempt(routine: Routine): void {
 export function refuseIfEnded(routine: Routine, call: NotedCall, start?: HistoryRecord): void {
   const { job } = routine.execution;
   const isWait = call.kind === 'wait' || call.kind === 'question';
-  if (routine.number === HANDLER || !(routine.hasThrown || (isWait && routine.isOrphaned))) return;
-  const hasNextTry = routine.lineage.some(({ ending }) => ending === 'threw');
+  if (routine.number === HANDLER || !(THROWN.has(routine.state) || (isWait && routine.isOrphaned))) return;
+  const hasNextTry = routine.lineage.some(({ state }) => state === 'threw');
   if (start === undefined && !hasNextTry) {
     job.space.session.warnOnce(
       `job ${job.taskId} has stopped a branch before ${describe(call)}, because the step that had started the branch ` +

@@ -7,7 +7,7 @@ import { abortable } from '../../core/runtime/signals.js';
 import type { Interrupted } from '../../core/work/regions.js';
 import { DivergedError } from '../../errors.js';
 import { type HistoryRecord, isStart } from '../history/rules.js';
-import { type Execution, type NotedCall, type Routine, TICK_MS } from '../state/routines.js';
+import { type Execution, type NotedCall, type Routine, THROWN, TICK_MS } from '../state/routines.js';
 import { describe } from '../warnings/divergence.js';
 import { BRIEF_MS, mayRunAhead, overtake, patienceMs } from './overtaking.js';
 import { endStuckReplay } from './stuck.js';
@@ -34,7 +34,7 @@ export async function waitForTurn(
   let since: number | undefined;
   while (!replay.isNext(record)) {
     // A step's next try makes the calls that its last one has left out.
-    if (execution.end.closed.aborted || routine.hasThrown) throw routine.interrupt();
+    if (execution.end.closed.aborted || THROWN.has(routine.state)) throw routine.interrupt();
     since ??= execution.now();
     const idleMs = execution.now() - Math.max(since, execution.progressAt);
     let ms = stallMs - idleMs;

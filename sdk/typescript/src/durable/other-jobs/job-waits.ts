@@ -7,7 +7,7 @@ import type { Task } from '../../core/waits/tasks.js';
 import { callingJob } from '../../core/work/job-context.js';
 import { regions } from '../../core/work/regions.js';
 import { HANDLER } from '../history/rules.js';
-import { type Target, TARGETS_MAX } from '../state/attempt-end.js';
+import { Phase, type Target, TARGETS_MAX } from '../state/attempt-end.js';
 import type { Execution, JobWait, Routine } from '../state/routines.js';
 
 interface WaitOptions {
@@ -50,7 +50,7 @@ export async function withJobWait<T>(
     wait.expiresAt = now() + 1000 * wait.until - clusterMs;
   }
   // Nobody awaits what a step has left behind.
-  if (routine.ending === undefined || routine.number === HANDLER) jobWaits.add(wait);
+  if (routine.state === 'running' || routine.number === HANDLER) jobWaits.add(wait);
   try {
     return await work(wait);
   } catch (error) {
@@ -58,7 +58,7 @@ export async function withJobWait<T>(
   } finally {
     // Even a wait that has ended must wake the job if its caller can no longer act on that.
     const isUnneeded = routine.isOrphaned && routine.pauses.length === 0;
-    if (isUnneeded || !(routine.isClosed || wait.released.signal.aborted)) {
+    if (isUnneeded || (routine.phase < Phase.CLOSED && !wait.released.signal.aborted)) {
       jobWaits.delete(wait);
       routine.execution.end.noteJobEnded();
     }

@@ -11,7 +11,7 @@ import { timings } from '../../core/runtime/timings.js';
 import type { Region } from '../../core/work/regions.js';
 import { Phase, TARGETS_MAX } from '../state/attempt-end.js';
 import { Restart } from '../state/restarts.js';
-import { type JobWait, OTHER_JOBS, type Routine } from '../state/routines.js';
+import { type JobWait, OTHER_JOBS, type Routine, THROWN } from '../state/routines.js';
 
 const SETTLE_MS = 200;
 const PAUSE_MS_MAX = 86_400_000; // the job then reports its waits again, in case it has paused in a cycle
@@ -75,7 +75,7 @@ export class Pauser {
     const { job, end } = execution;
     const steps = new Set(this.#blocked.flatMap(({ routine }) => routine.lineage.slice(0, -1))); // each counts as running
     // The next try of such a step has work to do, and `#yieldToFailure` lets it start.
-    if ([...steps].some(({ hasThrown }) => hasThrown)) return false;
+    if ([...steps].some(({ state }) => THROWN.has(state))) return false;
     const hasEnded = end.phase === Phase.CLOSED && !end.isPausing; // so the job may not need its steps
     return (
       !hasEnded &&
@@ -117,8 +117,8 @@ export class Pauser {
     const { job, settings, end } = this.handler.execution;
     for (const { routine, canYield, released } of this.#blocked) {
       const steps = routine.lineage.slice(0, -1);
-      const failedAt = steps.findIndex(({ hasThrown }) => hasThrown);
-      const hasEnded = failedAt >= 0 || this.handler.hasThrown || end.interrupt !== undefined;
+      const failedAt = steps.findIndex(({ state }) => THROWN.has(state));
+      const hasEnded = failedAt >= 0 || THROWN.has(this.handler.state) || end.interrupt !== undefined;
       if (steps.length === 0 || !hasEnded) continue;
       const repeatedSteps = failedAt >= 0 ? failedAt : steps.length;
       const mayRestart = (canYield && repeatedSteps <= 1) || settings.pauseMs !== undefined;

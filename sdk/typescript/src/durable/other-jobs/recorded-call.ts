@@ -12,6 +12,7 @@ import { discardDoubted } from '../engine/passing-errors.js';
 import { stopAtLastResult, stopChecking, takeTurn, TIMEOUT_MARGIN_MS, waitForTurn } from '../engine/turns.js';
 import { describe, type Description, rebuild } from '../history/exceptions.js';
 import { type HistoryRecord, timeoutsOf } from '../history/rules.js';
+import { Phase } from '../state/attempt-end.js';
 import type { Contender, Rank } from '../state/gaps.js';
 import { isPolled } from '../state/polls.js';
 import { hasSucceeded, missesOf, type RecordedResults } from '../state/recorded-results.js';
@@ -192,7 +193,7 @@ class RecordedCall {
       if (this.#results.gaps.exist) this.#contend();
       found = await this.#lookUp();
     } catch (error) {
-      if (!signal?.aborted || routine.isClosed) throw error;
+      if (!signal?.aborted || routine.phase >= Phase.CLOSED) throw error;
       if (this.#answer === undefined) {
         if (!hasGivenUpBefore) this.#noteMiss(this.#name, this.#number, true);
         throw error;
@@ -205,7 +206,7 @@ class RecordedCall {
     }
     const isOwn = this.#answer === undefined;
     // In a closed routine, no call can follow.
-    if (isOwn && !routine.isClosed) this.#write(found);
+    if (isOwn && routine.phase < Phase.CLOSED) this.#write(found);
     stopWaiting();
     return this.#region.track(this.#handOver(found, isOwn));
   }
@@ -313,7 +314,7 @@ class RecordedCall {
     for (;;) {
       const { awaited } = routine.replay;
       await setImmediate();
-      if (awaited === undefined || routine.isClosed || this.#answer) return;
+      if (awaited === undefined || routine.phase >= Phase.CLOSED || this.#answer) return;
       if (routine.replay.awaited !== awaited) continue;
       const ahead = this.#results.gaps.aheadOf(rank);
       if (ahead === undefined) return;

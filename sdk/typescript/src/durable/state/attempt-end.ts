@@ -21,12 +21,13 @@ export type Target = Wire<'AwaitedTarget'>;
 /** A handler has "raised" if its error is no failure, but a wait or a refusal of its own. */
 export type HandlerEnd = 'returned' | 'failed' | 'raised' | 'interrupted';
 
-/** How far an attempt has come. */
+/** How far an attempt or one of its routines has come. No call starts from CLOSED on. */
 export const Phase = {
   OPEN: 0,
   PAUSING: 1, // a wait has found no message, and other branches continue
   CLOSED: 2, // no further call may start
   INTERRUPTED: 3, // the error that ends the attempt is known
+  UNWINDING: 4, // of a routine only: an interrupt may be the cause of an error in it
 } as const;
 export type Phase = (typeof Phase)[keyof typeof Phase];
 

@@ -133,8 +133,13 @@ export interface NotedCall extends Made {
   digests?: Record<string, string>;
 }
 
-/** How the function of a routine has ended by itself. A step has "failed" once no further try follows its error. */
-export type Ending = 'returned' | 'threw' | 'failed';
+/**
+ * How far the function of a routine has come. A step has "failed" once no further try follows its error.
+ *
+ * There is no state "left", because an interrupt leaves a `Region`, of which a routine can have several.
+ */
+export type State = 'running' | 'returned' | 'threw' | 'failed';
+export const THROWN: ReadonlySet<State> = new Set(['threw', 'failed']);
 
 /** The durable part of an `Attempt`, which all its routines share. */
 export class Execution {
@@ -202,16 +207,6 @@ export class Execution {
     this.progressAt = Math.max(this.progressAt, this.now() + withinMs);
   }
 
-  /** Whether a region or the whole attempt is interrupted, so that the next attempt would repeat an aborted call. */
-  isInterrupted(region: Region): boolean {
-    return region.isLeft || this.end.interrupt !== undefined;
-  }
-
-  /** Whether an interrupt may be the cause of an error in a region. */
-  isUnwinding(region = regions.getStore()!): boolean {
-    return region.isLeft || !(this.end.interrupt === undefined || this.end.isPostponed);
-  }
-
   /** Reports a wait that cannot end in this attempt. Other branches continue for a while. */
   pause(wait: Omit<Pause, 'closesAt'>): void {
     const { end } = this;
@@ -257,8 +252,8 @@ export class Routine {
   readonly results: RecordedResults;
   /** Those of budgets, for its own unrecorded calls. */
   readonly refusals = new Refusals();
-  /** How its function has ended, unless that is running or was interrupted. */
-  ending: Ending | undefined;
+  /** How far its function has come. */
+  state: State = 'running';
   /** The errors that its steps have thrown in it, with their outcomes. */
   readonly errors = new Map<unknown, HistoryRecord>();
   /** When one of its calls has failed, by `now()`, until that error has had time to end it. */
@@ -308,20 +303,22 @@ export class Routine {
     return this.lineage.map(({ number }) => number);
   }
 
-  /** Whether its function has thrown an error of its own. */
-  get hasThrown(): boolean {
-    return this.ending === 'threw' || this.ending === 'failed';
+  /** The phase for its calls in the current region. */
+  get phase(): Phase {
+    return this.phaseIn(regions.getStore());
+  }
+
+  /** Returns the phase for its calls in a region: that of the attempt, or a later one. */
+  phaseIn(region: Region | undefined): Phase {
+    const { job, end } = this.execution;
+    if (region?.isLeft || !(end.interrupt === undefined || end.isPostponed)) return Phase.UNWINDING;
+    if (end.phase >= Phase.CLOSED) return end.phase;
+    return THROWN.has(this.state) || job.delivery.lease.isLost || end.closed.aborted ? Phase.CLOSED : end.phase;
   }
 
   /** Whether a step around it has ended, so that no code could read an answer. */
   get isOrphaned(): boolean {
-    return this.lineage.some(({ number, ending }) => number !== HANDLER && ending !== undefined);
-  }
-
-  /** Whether no further call may start in the current region. */
-  get isClosed(): boolean {
-    const { job, end } = this.execution;
-    return this.hasThrown || job.delivery.lease.isLost || end.closed.aborted || this.execution.isUnwinding();
+    return this.lineage.some(({ number, state }) => number !== HANDLER && state !== 'running');
   }
 
   /** The waits in it, at any depth, that cannot end in this attempt. */

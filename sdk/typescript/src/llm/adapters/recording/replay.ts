@@ -19,6 +19,7 @@ import { play } from '../../../durable/engine/turns.js';
 import type { StoredSummary } from '../../../durable/history/content.js';
 import { describe, type Description, rebuild } from '../../../durable/history/exceptions.js';
 import { type Body, type RequestMatch } from '../../../durable/history/rules.js';
+import { Phase } from '../../../durable/state/attempt-end.js';
 import { Restart } from '../../../durable/state/restarts.js';
 import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../../../durable/state/routines.js';
 import { endsAttempt } from '../../../durable/tries.js';
@@ -241,7 +242,7 @@ export class RecordedCall implements Recorder, OpenStream {
     const region = regions.getStore()!;
     // If an interrupt may have caused the abort, the call finishes, because the next attempt would pay for it again.
     const abort = (reason: unknown): void => {
-      if (!execution.isInterrupted(region)) controller.abort(reason);
+      if (this.#routine.phaseIn(region) < Phase.INTERRUPTED) controller.abort(reason);
     };
     const remove = onAbort(request.signal, abort);
     const release = (): void => (remove(), controller.unlink());
@@ -331,7 +332,8 @@ export class RecordedCall implements Recorder, OpenStream {
       reading.then(forget, forget); // after an interrupt, the stream never ends
     };
     const cancel = async (): Promise<void> => {
-      if (reader.finished || reader.failed || !responses.has(reading) || execution.isInterrupted(region)) return;
+      if (reader.finished || reader.failed || !responses.has(reading)) return;
+      if (this.#routine.phaseIn(region) >= Phase.INTERRUPTED) return;
       this.#isClosedEarly = true;
       abort(new Error(CLOSED));
       // Otherwise the caller's next model call could be recorded first, and its failure would not be the last record.
@@ -376,7 +378,7 @@ export class RecordedCall implements Recorder, OpenStream {
       if (job.signal.aborted) throw routine.interrupt();
       if (endsAttempt(error) || error instanceof StoppedError || error instanceof LeaseLostError)
         throw routine.interrupt(error);
-      if (routine.execution.isUnwinding()) throw routine.interrupt();
+      if (routine.phase === Phase.UNWINDING) throw routine.interrupt();
       Object.assign(body, {
         error: describe(error, [], this.#request.secrets),
         aborted: this.isAborted() || undefined,
