@@ -53,6 +53,7 @@ def deliver(
     seconds: int,
     taken: AcquiredResources,
     history_format: int | None,
+    build: str | None = None,
 ) -> Message:
     """Lease a ready message to a worker. This is the only function that starts a delivery.
 
@@ -60,6 +61,7 @@ def deliver(
         through: ID of the run that the worker named.
         taken: Resources acquired for this delivery.
         history_format: The highest format that the worker can replay, if it is durable.
+        build: The worker's build, if it has named one.
 
     Raises CONCURRENCY_LIMITED.
     """
@@ -84,6 +86,7 @@ def deliver(
             first_arrival=UNSET,
             awaits=UNSET,
             worker_format=worker_format,
+            build=build if build and context.feature_level >= 9 else UNSET,
             parked=0 if message.parked else UNSET,  # see `dispatch_topics`
         ),
     )

@@ -141,6 +141,7 @@ class Message(Record, frozen=True):
         hook_for: For the job of a failure hook, the message ID of the task that has ended.
         input_hash: The producer's hash of the input, which outlasts the payload.
         failure_received: Whether a handler that waited for the task has reported that it got its failure.
+        build: The build of the last delivery's worker, if that has named one.
     """
 
     id: str
@@ -215,6 +216,7 @@ class Message(Record, frozen=True):
     hook_for: str | UnsetType = UNSET
     input_hash: str | UnsetType = UNSET
     failure_received: bool | UnsetType = UNSET
+    build: str | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:

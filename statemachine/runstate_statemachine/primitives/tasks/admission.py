@@ -305,6 +305,7 @@ def _admit(
         seconds=seconds,
         taken=taken,
         history_format=request.history_format,
+        build=request.build,
     )
     assert task.lease is not None
     return TaskAdmitted(

@@ -124,6 +124,7 @@ class TaskView(Response, frozen=True):
     `declinedBy` lists the builds that could not replay an unfinished task.
     `hookFor` is present in the job of a failure hook, and is the task that has ended. That task has a `hook` until the
     hook has succeeded or is given up.
+    `build` is that of the current or last attempt's worker, so an ended task has the build that finished it.
     """
 
     id: str
@@ -171,6 +172,7 @@ class TaskView(Response, frozen=True):
     declined_by: list[str] | UnsetType = UNSET
     hook_for: str | UnsetType = UNSET
     hook: HookView | UnsetType = UNSET
+    build: str | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -250,6 +252,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         declined_by=list(task.declined_by) if task.declined_by and not ended else UNSET,
         hook_for=UNSET if task.hook_for is UNSET else task_id_of(task.hook_for),
         hook=_hook_view(view, task) if ended and status.state != SUCCEEDED else UNSET,
+        build=task.build,
     )
 
 

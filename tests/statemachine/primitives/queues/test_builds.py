@@ -52,6 +52,15 @@ def test_declined_task_goes_to_any_other_build_with_all_its_attempts(jobs, taker
     assert (jobs.take(**taker), jobs.held["attempt"], jobs.held["redelivered"]) == ("parked", 1, True)
 
 
+@pytest.mark.parametrize("build", ["old", None])
+def test_task_has_the_build_that_finished_it(driver, jobs, build):
+    task_id = jobs.declined("parked")
+    assert jobs.get(task_id)["build"] == "new"
+    jobs.take(build)
+    jobs.complete()
+    assert driver.ask("tasks.list", ids=task_id)["tasks"][0].get("build") == build
+
+
 def test_worker_for_leftovers_takes_no_other_task(jobs):
     jobs.submit("fresh")
     assert (jobs.take("old", leftovers=True), jobs.take("old")) == (None, "fresh")

@@ -2207,6 +2207,7 @@ export interface components {
             declinedBy?: string[];
             hookFor?: string;
             hook?: components["schemas"]["HookView"];
+            build?: string;
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
