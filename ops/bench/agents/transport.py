@@ -16,9 +16,9 @@ from ops.bench.http_client import HttpConnection
 from runstate._core.runtime import clock
 from runstate._core.transport.endpoints import Endpoint, Endpoints
 from runstate._core.transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE, SILENCE_SECONDS, enable_keepalive
-from runstate._core.transport.idempotency import IdempotencyKeys
 from runstate._core.transport.retry_plan import FIRST_QUEUE_MS, LAST_ATTEMPT_SECONDS, RETRY_QUEUE_MS
 from runstate._core.transport.retrying import FIRST_ATTEMPT_SECONDS, RENEWAL_COPIES_MAX, Reply
+from runstate._core.transport.writes import IdempotencyKeys
 from runstate.config import DEFAULT_ATTEMPT_SECONDS, DEFAULT_TIMEOUT_SECONDS
 from runstate.version import __version__
 

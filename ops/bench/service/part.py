@@ -10,7 +10,7 @@ from ops.bench.framework.load import UnexpectedResponse
 from ops.bench.framework.rounds import OURS, Bench
 from ops.bench.service import retention
 from ops.bench.service.deployment import CUSTOMERS, Deployment, deployment
-from runstate._core.waits.event_stream import WAIT_SECONDS
+from runstate._core.waits.long_poll import WAIT_SECONDS
 
 _SETTLE_SECONDS = 0.1  # for the entries that follow a request's report
 _WITHOUT = "no idle streams"

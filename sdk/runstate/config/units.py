@@ -13,15 +13,17 @@ from __future__ import annotations
 
 import math
 import re
-from datetime import timedelta
+from datetime import date, datetime, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
 from itertools import pairwise
+from typing import overload
 
 from runstate.errors import ConfigError
 
 Duration = int | float | str | timedelta
 Per = int | float | str | timedelta
 Amount = int | float | str | Decimal
+Moment = str | datetime
 
 _AMOUNT = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 _TERM = re.compile(rf"({_AMOUNT.pattern})\s*([A-Za-z]+)")
@@ -43,6 +45,8 @@ _WINDOW_SECONDS = (1, 86_400)
 _EXACT_MAX = 2**53  # above this, a 64-bit float cannot represent every integer
 _WIDE = Context(prec=1000)  # more digits than the longest float has
 
+_DATE = re.compile(r"\s*[0-9]{4}-[0-9]{2}-[0-9]{2}")
+
 
 def check_count(value: object, what: str, low: int = 1, high: int | None = None) -> int:
     """Return `value` if it is an integer from `low` to `high`. Otherwise raise ConfigError, naming it as `what`."""
@@ -51,6 +55,9 @@ def check_count(value: object, what: str, low: int = 1, high: int | None = None)
         bound = f"{low} or more" if high is None else f"{low} to {high}"
         raise ConfigError(f"{what}: must be a whole number, {bound}, not {value!r:.80}")
     return value  # type: ignore[return-value]
+
+
+# ---------------------------------------------------------------------- durations and points in time
 
 
 def parse_duration(value: Duration, what: str = "duration") -> float:
@@ -105,6 +112,55 @@ def parse_per(value: Per) -> int:
             "scale the limit to such a window, for example 'second', 'minute', 'hour' or 'day'"
         )
     return whole
+
+
+def parse_deadline(deadline: Duration | datetime, what: str) -> float | datetime:
+    """Convert a point in time to an aware datetime, and a duration to seconds. Raises ConfigError."""
+    if isinstance(deadline, date) or (isinstance(deadline, str) and _DATE.match(deadline)):
+        return parse_moment(deadline, what)
+    return parse_duration(deadline, what)
+
+
+def parse_moment(moment: object, what: str) -> datetime:
+    """Convert a user's datetime or timestamp to an aware datetime. Raises ConfigError, naming it as `what`."""
+    if isinstance(moment, datetime):
+        if moment.utcoffset() is None:
+            raise ConfigError(f"{what}: the datetime has no time zone; set one, for example with `.astimezone()`")
+        return moment
+    cause = ""
+    if isinstance(moment, str):
+        try:
+            parsed = datetime.fromisoformat(moment.strip().upper())
+        except ValueError as error:
+            cause = f" ({error})"
+        else:
+            if parsed.tzinfo is not None:
+                return parsed
+    raise ConfigError(
+        f"{what}: must be a datetime or a timestamp with a time zone, such as '2030-01-31T09:00:00Z' or "
+        f"'2030-01-31 09:00+01:00', not {moment!r:.80}{cause}"
+    )
+
+
+@overload
+def to_rfc3339(moment: Moment, what: str) -> str: ...
+
+
+@overload
+def to_rfc3339(moment: Moment | None, what: str) -> str | None: ...
+
+
+def to_rfc3339(moment: Moment | None, what: str) -> str | None:
+    """Format a datetime, and return a string or None unchanged.
+
+    Raises ConfigError for a datetime without a time zone. `what` names the argument in the message.
+    """
+    if not isinstance(moment, datetime):
+        return moment
+    return parse_moment(moment, what).isoformat()
+
+
+# ---------------------------------------------------------------------- money
 
 
 def to_minor(amount: Amount, scale: int, what: str = "amount") -> str:

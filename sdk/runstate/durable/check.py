@@ -18,8 +18,8 @@ from runstate._core.runtime.loop import run_async
 from runstate._core.runtime.signals import Flag
 from runstate._core.session.lease import Lease
 from runstate._core.session.session import Space
-from runstate._core.work.delays import RetryLater
 from runstate._core.work.job_context import JOB, JobContext, State
+from runstate._core.work.verdicts import RetryLater
 from runstate.durable.engine import stored_values
 from runstate.durable.history.rules import HANDLER, Record, Replay
 from runstate.durable.history.store import Store

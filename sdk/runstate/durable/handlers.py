@@ -8,8 +8,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from runstate._core.runtime.reporting import report, report_once
-from runstate._core.work.delays import RetryLater
-from runstate._core.work.verdicts import follows_failed_job
+from runstate._core.work.verdicts import RetryLater, follows_failed_job
 from runstate.durable.engine import early_errors
 from runstate.durable.engine.calls import DurableCall, Interrupted
 from runstate.durable.history.rules import HANDLER, STARTS, Record

@@ -7,8 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from runstate._core.runtime.reporting import report
-from runstate._core.work.delays import RetryLater
-from runstate._core.work.verdicts import classify
+from runstate._core.work.verdicts import RetryLater, classify
 from runstate.durable.engine import early_errors, gate, passing_errors, turns
 from runstate.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
 from runstate.durable.history.content import failure_text, shorten

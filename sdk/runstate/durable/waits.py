@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from runstate._core.runtime.reporting import report_once
-from runstate._core.work.delays import DELAY_SECONDS_MAX
+from runstate._core.work.verdicts import DELAY_SECONDS_MAX
 from runstate.durable import flows
 from runstate.durable.engine import gate, stored_values, turns
 from runstate.durable.engine.calls import DurableCall

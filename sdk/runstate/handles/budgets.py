@@ -34,9 +34,8 @@ from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.runtime.loop import private_loop
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
-from runstate._core.values import money, timestamps
-from runstate._core.values.timestamps import Moment
-from runstate.config.units import Amount, check_count
+from runstate._core.values import money
+from runstate.config.units import Amount, Moment, check_count, to_rfc3339
 from runstate.errors import ConfigError, NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
 from runstate.limits.billing import budgets
@@ -466,7 +465,7 @@ class BudgetRef:
         return await run_call(self._status(key))
 
     async def _reserve(self, amount: Amount, settle_by: Moment | None) -> _ReserveResult:
-        by = drop_none(settleBy=timestamps.to_rfc3339(settle_by, "settle_by"))
+        by = drop_none(settleBy=to_rfc3339(settle_by, "settle_by"))
 
         async def reserve(budget: Resource) -> _ReserveResult:
             return budget, await budgets.reserve(self._space, budget, self.scope_id, money.parse(amount, "amount"), by)

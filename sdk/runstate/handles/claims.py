@@ -16,8 +16,7 @@ from types import TracebackType
 from typing import Any, Literal, TypedDict, cast, overload
 
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
-from runstate._core.runtime.sync_bridge import resolve_awaitable, run_coroutine
-from runstate._core.runtime.threads import invoke, is_async
+from runstate._core.runtime.threads import invoke, is_async, resolve_awaitable, run_coroutine
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import quote_segment
 from runstate._core.work.lease_guard import ContextStack

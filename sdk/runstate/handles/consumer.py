@@ -14,8 +14,7 @@ from typing import Any
 
 from runstate._core.runtime.loop import run_async
 from runstate._core.runtime.reporting import report
-from runstate._core.runtime.sync_bridge import resolve_awaitable
-from runstate._core.runtime.threads import invoke, is_async, run_in_thread
+from runstate._core.runtime.threads import invoke, is_async, resolve_awaitable, run_in_thread
 from runstate._core.work import call_tracking
 from runstate._core.work.deliveries import LeasedMessage, Source, format_error
 from runstate._core.work.job_context import JobContext

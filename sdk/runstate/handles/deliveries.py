@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self, TypedDict
 
+from runstate._core.runtime.frame_leases import FrameLease
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.session.lease import LeaseState
-from runstate._core.waits import deadlocks
 from runstate._core.work.deliveries import LeasedMessage, format_error
 from runstate._core.work.lease_guard import LeaseGuard
 from runstate.errors import LeaseLostError
@@ -137,7 +137,7 @@ class Delivery(DeliveryView):
         self._lease.raise_if_lost()
         self._received.start()
         self._block = LeaseGuard(self._lease)
-        self._hold = deadlocks.holding(self._lease)
+        self._hold = FrameLease(self._lease)
         self._hold.__enter__()
         return self
 
@@ -177,7 +177,7 @@ class BlockingDelivery(DeliveryView):
     def __enter__(self) -> Self:
         self._lease.raise_if_lost()
         self._received.start()
-        self._hold = deadlocks.holding(self._lease)
+        self._hold = FrameLease(self._lease)
         self._hold.__enter__()
         return self
 

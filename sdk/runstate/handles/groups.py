@@ -22,11 +22,10 @@ from typing import Any, Literal, TypedDict, cast
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
-from runstate._core.values import timestamps
-from runstate._core.values.timestamps import Moment
 from runstate._core.waits import deadlocks
 from runstate._core.waits.long_poll import poll_while
 from runstate._core.work.deliveries import mailbox_id
+from runstate.config.units import Moment, to_rfc3339
 from runstate.errors import TimeoutError
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import TIMEOUT_MS, BlockingTaskTicket, TaskTicket
@@ -135,7 +134,7 @@ class GroupsAPI:
             condition=condition,
             threshold=threshold,
             expectedMembers=expected_members,
-            deadline=timestamps.to_rfc3339(deadline, "deadline"),
+            deadline=to_rfc3339(deadline, "deadline"),
             parentScopeId=parent_scope_id or self.scope_id,
         )
         return str((await self._space.request("POST", "/task-groups", body)).body["groupId"])
@@ -229,7 +228,7 @@ class GroupHandle:
         body = {
             "taskKey": key,
             "input": task_input,
-            **drop_none(deadline=timestamps.to_rfc3339(deadline, "deadline"), **more),
+            **drop_none(deadline=to_rfc3339(deadline, "deadline"), **more),
         }
         return str((await self._space.request("POST", f"{self._path}/tasks", body)).body["taskId"])
 

@@ -23,12 +23,11 @@ from typing import Any, TypedDict, cast
 
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.runtime.shutdown import Event
-from runstate._core.runtime.sync_bridge import run_coroutine
+from runstate._core.runtime.threads import run_coroutine
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
-from runstate._core.values import timestamps
-from runstate._core.values.timestamps import Moment
 from runstate._core.work.deliveries import LeasedMessage, Source, mailbox_id, receive, return_abandoned
+from runstate.config.units import Moment, to_rfc3339
 from runstate.handles.consumer import BlockingMailboxConsumer, MailboxConsumer, OnError
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
 from runstate.handles.mailbox_settings import MailboxStatus, queue_settings
@@ -221,7 +220,7 @@ class MailboxRef:
         return self._id if self._id is not None else await mailbox_id(self._space, str(self._name))
 
     async def _send(self, data: Any, deadline: Moment | None, **more: Any) -> Sent:
-        more["deadline"] = timestamps.to_rfc3339(deadline, "deadline")
+        more["deadline"] = to_rfc3339(deadline, "deadline")
         body = {"scopeId": self.scope_id, "payload": data, **drop_none(**more)}
         path = f"/mailboxes/{quote_segment(await self._resolve_id())}/messages"
         return cast(Sent, (await self._space.request("POST", path, body)).body)
@@ -232,7 +231,7 @@ class MailboxRef:
             "mailboxId": await self._resolve_id(),
             "taskKey": key,
             "input": task_input,
-            **drop_none(deadline=timestamps.to_rfc3339(deadline, "deadline"), **more),
+            **drop_none(deadline=to_rfc3339(deadline, "deadline"), **more),
         }
         return str((await self._space.request("POST", "/tasks", body)).body["taskId"])
 

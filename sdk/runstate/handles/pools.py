@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, cast, overloa
 from runstate._core.resources import resource_settings
 from runstate._core.resources.lookup import OMITTED, Key, ResourceRef
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
-from runstate._core.runtime.sync_bridge import resolve_awaitable, run_coroutine
-from runstate._core.runtime.threads import invoke, is_async
+from runstate._core.runtime.threads import invoke, is_async, resolve_awaitable, run_coroutine
 from runstate._core.session.session import Space
 from runstate._core.work.lease_guard import ContextStack
 from runstate.errors import ConflictError

@@ -20,8 +20,7 @@ from runstate._core.resources.lookup import Key, ResourceRef, parse_key
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
-from runstate._core.values.timestamps import Moment, to_rfc3339
-from runstate.config.units import Duration, parse_duration
+from runstate.config.units import Duration, Moment, parse_duration, to_rfc3339
 from runstate.errors import ConfigError
 from runstate.handles.barriers import BarriersAPI, BlockingBarriersAPI
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef

@@ -19,8 +19,7 @@ from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.runtime.loop import private_loop
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
-from runstate._core.values import timestamps
-from runstate._core.values.timestamps import Moment
+from runstate.config.units import Moment, to_rfc3339
 from runstate.errors import ConfigError
 from runstate.runs.timers import Timer, arm, change, disarm, wait_fired
 
@@ -68,7 +67,7 @@ class TimerStatus(_TimerFields, total=False):
 
 async def _wait(space: Space, timer_id: str, timeout_ms: float) -> Fired:
     timer = await wait_fired(space, timer_id, asyncio.get_running_loop().time() + timeout_ms / 1000)
-    return {"fired_at": timestamps.from_rfc3339(timer["firedAt"])}
+    return {"fired_at": datetime.fromisoformat(timer["firedAt"])}
 
 
 async def _status(space: Space, timer_id: str) -> TimerStatus:
@@ -178,7 +177,7 @@ class TimersAPI:
             missed=missed,
         )
         timer = await run_call(call, self._cancel_abandoned)
-        return TimerHandle(self._space, timer["id"], timestamps.from_rfc3339(timer["fireAt"]))
+        return TimerHandle(self._space, timer["id"], datetime.fromisoformat(timer["fireAt"]))
 
     def get(self, timer_id: str) -> TimerHandle:
         """Return a handle for the timer with this ID, without sending a request."""
@@ -189,7 +188,7 @@ class TimersAPI:
             if name is None:
                 raise ConfigError("update=True changes a named timer; pass name=")
             when["update"] = True
-        return await arm(self._space, self.scope_id, name, drop_none(at=timestamps.to_rfc3339(at, "at"), **when))
+        return await arm(self._space, self.scope_id, name, drop_none(at=to_rfc3339(at, "at"), **when))
 
     def _cancel_abandoned(self, timer: Timer) -> None:
         private_loop().spawn(disarm(self._space, timer))

@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from runstate._core.runtime import clock
+from runstate._core.runtime.frame_leases import FrameLease
 from runstate._core.runtime.loop import private_loop, run_async, run_sync
 from runstate._core.session.background_retry import end_in_time, send_with_retries
 from runstate._core.session.lease import Lease, LeaseState
@@ -405,7 +406,7 @@ class LeaseView(LeaseState):
     def __init__(self, acquisition: Acquisition) -> None:
         super().__init__(acquisition.lease)
         self._acquisition = acquisition
-        self._hold = deadlocks.holding(acquisition.lease)
+        self._hold = FrameLease(acquisition.lease)
         self.generation: int = acquisition.response["generation"]
 
     def token(self) -> str:

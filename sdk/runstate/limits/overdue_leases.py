@@ -6,11 +6,11 @@ The default timeouts suit a lease of 30 seconds. A stretched one blocks its reso
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any
 
 from runstate._core.session.lease import STRETCHED_SECONDS
 from runstate._core.session.lease_renewer import RENEW_SHARE, SLOW_SECONDS
-from runstate._core.values.timestamps import from_rfc3339
 
 EXTENSION_MS = 10_000  # how long such a waiter waits before it looks at the holders again
 
@@ -23,5 +23,5 @@ def is_overdue(holder: Mapping[str, Any], now: float) -> bool:
     """Return whether a claim or grant has a stretched lease that has missed its renewal."""
     if holder.get("leaseSeconds") != STRETCHED_SECONDS:
         return False
-    left_seconds = from_rfc3339(holder["leaseExpiresAt"]).timestamp() - now
+    left_seconds = datetime.fromisoformat(holder["leaseExpiresAt"]).timestamp() - now
     return left_seconds < STRETCHED_SECONDS * (1 - RENEW_SHARE) - SLOW_SECONDS

@@ -10,7 +10,6 @@ from typing import Any
 
 from runstate._core.runtime.loop import run_async
 from runstate._core.transport.encoding import drop_none
-from runstate._core.values.timestamps import from_rfc3339
 from runstate._core.work.deliveries import LeasedMessage, format_error
 from runstate.errors import NotFoundError, ValidationError
 from runstate.handles.scopes import ScopeHandle
@@ -185,7 +184,7 @@ async def _fetch_details(agent: Agent, task: Task) -> Any:
 
 
 async def _now(agent: Agent) -> datetime:
-    return from_rfc3339(await run_async(agent.space.timestamp_after(0)))
+    return datetime.fromisoformat(await run_async(agent.space.timestamp_after(0)))
 
 
 def _describe(task: Task, now: datetime, characters: int | None) -> Result:
@@ -201,7 +200,9 @@ def _describe(task: Task, now: datetime, characters: int | None) -> Result:
         error=task.get("lastError") or task.get("outcomeReason"),
     )
     if "delayedUntil" in task:  # as a duration, because a model does not know the time
-        view["ready_in_seconds"] = max(math.ceil((from_rfc3339(task["delayedUntil"]) - now).total_seconds()), 1)
+        view["ready_in_seconds"] = max(
+            math.ceil((datetime.fromisoformat(task["delayedUntil"]) - now).total_seconds()), 1
+        )
     for name in ("result", "error"):
         if characters is not None and isinstance(view.get(name), str) and len(view[name]) > characters:
             view |= {name: view[name][:characters], "truncated": True}

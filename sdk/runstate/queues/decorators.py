@@ -16,10 +16,10 @@ from runstate._core.resources.lookup import Key
 from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._core.runtime.signals import Flag
-from runstate._core.runtime.sync_bridge import run_coroutine
+from runstate._core.runtime.threads import run_coroutine
 from runstate._core.runtime.worker_loop import share_loop
 from runstate._core.values import payloads
-from runstate._core.work.delays import parse_delay
+from runstate._core.work.verdicts import parse_delay
 from runstate.config import parse_outage_grace
 from runstate.config.units import Duration, check_count, parse_duration
 from runstate.durable.state.routines import ExecutionSettings

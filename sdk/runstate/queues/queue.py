@@ -28,13 +28,12 @@ from runstate._core.resources.lookup import OMITTED, Key, Omitted
 from runstate._core.runtime import tracing, worker_loop
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.reporting import report_once
-from runstate._core.runtime.sync_bridge import in_a_loop, run_coroutine
-from runstate._core.runtime.threads import bind_to_caller, is_async
+from runstate._core.runtime.threads import bind_to_caller, in_a_loop, is_async, run_coroutine
 from runstate._core.transport.encoding import drop_none
 from runstate._core.values import payloads
 from runstate._core.values.codec import input_codec, result_codec
-from runstate._core.work.delays import parse_delay
 from runstate._core.work.job_context import JOB, job_in, raise_if_attempt_ended
+from runstate._core.work.verdicts import parse_delay
 from runstate.config.units import Duration, check_count
 from runstate.durable.engine import stored_values
 from runstate.durable.state.refusing import failing_job

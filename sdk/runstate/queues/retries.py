@@ -8,7 +8,7 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._core.work.delays import parse_delay
+from runstate._core.work.verdicts import parse_delay
 from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
 

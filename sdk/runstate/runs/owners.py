@@ -19,12 +19,11 @@ from types import FrameType
 from typing import Any
 
 from runstate._core.resources.lookup import is_split
-from runstate._core.runtime.frames.frame_leases import stack
+from runstate._core.runtime.frame_leases import stack
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.work.call_tracking import setting
-from runstate._core.work.delays import RetryLater
-from runstate._core.work.job_context import JOB, JobContext
-from runstate._core.work.pool_work import POOL_JOB, is_settled
+from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled
+from runstate._core.work.verdicts import RetryLater
 from runstate.durable.state.routines import ROUTINE, RUNNING, Execution, current_runner
 from runstate.errors import ConfigError, NonRetryableError
 from runstate.runs.patches import IN_FAKE_JOB, STARTER, TAKEN, Owner, has_owner, install, is_stray, records_pools

@@ -30,12 +30,10 @@ from runstate._core.runtime.single_flight import SingleFlightCache
 from runstate._core.session.cancellations import CancellationPoller, WatchedRun
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
-from runstate._core.values.timestamps import parse_deadline
 from runstate._core.work.call_tracking import call_variable
 from runstate._core.work.context import RunContext, RunInfo, context
-from runstate._core.work.job_context import JOB, JobContext, job_in
-from runstate._core.work.pool_work import POOL_JOB, is_settled
-from runstate.config.units import Duration
+from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled, job_in
+from runstate.config.units import Duration, parse_deadline
 from runstate.durable.state.routines import ROUTINE
 from runstate.errors import ConfigError, ConflictError, NonRetryableError, NotFoundError, RunstateError, StoppedError
 from runstate.runs.named_runs import join_run

@@ -6,8 +6,7 @@ from collections import Counter
 from weakref import WeakKeyDictionary
 
 from runstate._core.identity.keys import hash_args
-from runstate._core.runtime import native
-from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime import frame_leases, native
 from runstate._core.work.job_context import JOB
 
 # For each attempt, the number of its calls with each identity.

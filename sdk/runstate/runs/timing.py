@@ -21,9 +21,8 @@ from typing import Any
 from runstate._core.identity.keys import NAME_CHARACTERS, check_name, hash_args
 from runstate._core.runtime.checking import is_checking
 from runstate._core.runtime.loop import run_async, run_sync
-from runstate._core.values.timestamps import parse_moment
 from runstate._core.work.job_context import JOB
-from runstate.config.units import Duration, check_count, parse_duration
+from runstate.config.units import Duration, check_count, parse_duration, parse_moment
 from runstate.durable.engine.calls import run_blocking
 from runstate.durable.state.routines import ROUTINE
 from runstate.errors import ConfigError, ConflictError

@@ -16,7 +16,7 @@ from runstate._core.values.codec import QUESTION_DATA
 from runstate._core.values.encoding import serialize
 from runstate._core.work import call_tracking
 from runstate._core.work.context import context, use_context
-from runstate._core.work.delays import parse_delay
+from runstate._core.work.verdicts import parse_delay
 from runstate.config.units import Duration
 from runstate.durable.engine.calls import run_blocking
 from runstate.durable.fake_routine import FakeRoutine, fake_routine

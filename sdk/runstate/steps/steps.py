@@ -10,15 +10,15 @@ from contextlib import nullcontext
 from datetime import UTC, datetime
 from typing import Any, TypeVar, overload
 
+from runstate._core.identity.fingerprints import captured
 from runstate._core.identity.keys import check_name
-from runstate._core.identity.plain_data import captured
 from runstate._core.resources.declarations import check_attempts
 from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.threads import is_async
 from runstate._core.values.codec import result_codec
 from runstate._core.work import call_tracking
 from runstate._core.work.context import context, use_context
-from runstate._core.work.delays import parse_delay
+from runstate._core.work.verdicts import parse_delay
 from runstate.config.units import Duration
 from runstate.durable.engine.calls import DurableCall, run_blocking
 from runstate.durable.engine.early_errors import try_other_version

@@ -21,7 +21,7 @@ from runstate._core.runtime.signals import AnyOf, Flag, Signal, wait_async, wait
 from runstate._core.session.retry import retry_transient
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
-from runstate._core.waits.event_stream import WAIT_SECONDS
+from runstate._core.waits.long_poll import WAIT_SECONDS
 from runstate._core.work.job_context import JOB, raise_if_attempt_ended
 from runstate.codes import map_error
 from runstate.errors import ConfigError, RunstateError

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from runstate._core.runtime import clock
-from runstate._core.waits.deadlocks import reports, waits
+from runstate._core.waits import deadlocks
 from runstate.durable.engine import turns
 from runstate.durable.other_jobs import pauses
 from runstate.queues.worker import attempt
@@ -53,5 +53,5 @@ def short_timers(monkeypatch):
     monkeypatch.setattr(attempt, "WATCH_SECONDS", 0.02)
     monkeypatch.setattr(pauses, "SETTLE_SECONDS", 0.02)
     monkeypatch.setattr(pauses, "MESSAGE_POLL_SECONDS", 0.05)
-    monkeypatch.setattr(waits, "CHECK_SECONDS", (0.02, 5.0))
-    monkeypatch.setattr(reports, "SPACING_SECONDS", 0.02)
+    monkeypatch.setattr(deadlocks, "CHECK_SECONDS", (0.02, 5.0))
+    monkeypatch.setattr(deadlocks, "SPACING_SECONDS", 0.02)

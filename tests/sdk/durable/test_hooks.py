@@ -5,6 +5,7 @@ import logging
 import threading
 import time
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 
 import pytest
@@ -13,7 +14,6 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NonRetryableError, TaskFailedError, step, testing
 from runstate._core.runtime.loop import run_sync
-from runstate._core.values.timestamps import from_rfc3339
 from runstate.durable.state import routines
 from tests.sdk.durable.scene import until, wait_for
 from tests.sdk.support.workers import serving
@@ -149,7 +149,7 @@ def test_hook_waits_for_a_step_that_outlasts_its_attempt(server, client, name, e
         if end == "cancel":
             job.cancel()
         wait_for(lambda: job.status().state in ("failed", "cancelled"))
-        wait_for(lambda: from_rfc3339(hook_of(client, job)["heldUntil"]).timestamp() > time.time() + 20)
+        wait_for(lambda: datetime.fromisoformat(hook_of(client, job)["heldUntil"]).timestamp() > time.time() + 20)
         server.advance("20s")  # beyond the lease
         assert "taskId" not in hook_of(client, job)
         may_return.set()

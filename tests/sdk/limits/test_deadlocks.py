@@ -12,9 +12,9 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import DeadlockError, Runstate, TaskFailedError, TimeoutError
-from runstate._core.runtime.frames import awaiters
+from runstate._core.runtime import awaiters
 from runstate._core.session.session import Space
-from runstate._core.waits.deadlocks import reports, waits
+from runstate._core.waits import deadlocks
 from tests.sdk.support.settings import in_a_run, options
 from tests.sdk.support.workers import serving
 
@@ -25,9 +25,9 @@ LONG_SECONDS = 0.4  # many times as long as detection takes with the delays belo
 
 @pytest.fixture(autouse=True)
 def short_delays(monkeypatch):
-    monkeypatch.setattr(waits, "CHECK_SECONDS", (0.02, 0.05))
-    monkeypatch.setattr(reports, "REPORT_SECONDS", (0.02, 0.05))
-    monkeypatch.setattr(reports, "SPACING_SECONDS", 0.01)
+    monkeypatch.setattr(deadlocks, "CHECK_SECONDS", (0.02, 0.05))
+    monkeypatch.setattr(deadlocks, "REPORT_SECONDS", (0.02, 0.05))
+    monkeypatch.setattr(deadlocks, "SPACING_SECONDS", 0.01)
     monkeypatch.setattr(awaiters, "SCAN_SECONDS", 0.01)
 
 
@@ -151,7 +151,7 @@ def test_one_of_the_callers_that_fill_a_pool_fails(client, name):
         with client.slots(name):
             pass
 
-    assert [type(error) for error in errors_of(outer, outer, outer)] == [waits.DeadlockTimeoutError]
+    assert [type(error) for error in errors_of(outer, outer, outer)] == [deadlocks.DeadlockTimeoutError]
 
 
 def test_the_wait_with_the_shorter_timeout_fails_when_pools_are_taken_in_opposite_order(client, name):
@@ -185,7 +185,7 @@ def test_async_claims_in_opposite_order(shared_space):
                 await run.claim(key).run(lambda _: None, wait=True)
 
         outcomes = await asyncio.gather(take(a, "b"), take(b, "a"), return_exceptions=True)
-        assert {type(each) for each in outcomes} == {type(None), waits.DeadlockTimeoutError}
+        assert {type(each) for each in outcomes} == {type(None), deadlocks.DeadlockTimeoutError}
 
     in_a_run(shared_space, work)
 
@@ -262,7 +262,7 @@ def test_a_lease_outside_a_block_may_be_released_by_another_thread(client, repor
 
 
 def test_a_cycle_that_cannot_be_proved_is_logged(client, name, monkeypatch, caplog):
-    monkeypatch.setattr(waits, "SUSPECT_SECONDS", 0.05)
+    monkeypatch.setattr(deadlocks, "SUSPECT_SECONDS", 0.05)
 
     @client.slots(name, max=1)
     async def crawl(depth):

@@ -10,7 +10,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, LeaseLostError, Runstate, UnavailableError, step
-from runstate._core.runtime.frames.frame_leases import inherited_leases
+from runstate._core.runtime.frame_leases import inherited_leases
 from runstate._core.runtime.loop import private_loop, run_sync
 from runstate._core.session import lease_renewer, retry
 from runstate._core.session.cancellations import CancellationPoller

@@ -17,10 +17,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from runstate._core.runtime import clock
-from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime import clock, frame_leases
 from runstate._core.runtime.signals import Flag, Signal
-from runstate._core.values import timestamps
 from runstate.errors import LeaseLostError, RunstateError
 
 VALID_SHARE = 0.95  # fraction of a lease during which the holder may rely on it
@@ -221,7 +219,7 @@ class LeaseState:
     @property
     def expires_at(self) -> datetime:
         """When the lease expires unless it is renewed, by the cluster's clock."""
-        return timestamps.from_rfc3339(self._lease.expires_at)
+        return datetime.fromisoformat(self._lease.expires_at)
 
     @property
     def signal(self) -> Signal:

@@ -12,14 +12,15 @@ time spent suspended.
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
 from runstate._core.runtime import clock
-from runstate._core.runtime.deadline_heap import DeadlineHeap
 from runstate._core.runtime.loop import private_loop
 from runstate._core.runtime.reporting import report
 from runstate._core.session.cancellations import CancellationPoller
@@ -36,8 +37,6 @@ from runstate.errors import (
     is_transient,
 )
 
-logger = logging.getLogger("runstate")
-
 RENEW_SHARE = 1 / 3  # fraction of a lease after which it is renewed
 BATCH_WINDOW_SHARE = 1 / 30  # fraction of a lease by which a renewal may be early to join a batch
 BATCH_OPERATIONS = 256
@@ -47,8 +46,12 @@ ATTEMPT_SECONDS = (0.25, 2.5)  # minimum and maximum of the first attempt of a r
 SLOW_SECONDS = 2.0  # a slower renewal suggests that the cluster is overloaded
 STRAINED_SECONDS = 120.0  # for this long afterwards, leases are stretched
 FINISH_PAUSES = (0.25, 1.0)
+STALE_ENTRIES_SLACK = 64  # stale entries that a heap tolerates before compaction
 
 _NOT_RENEWED = "the lease could not be renewed in time, because the cluster was unreachable or too slow"
+
+
+logger = logging.getLogger("runstate")
 
 
 class LeaseRenewer:
@@ -406,3 +409,50 @@ def _is_outage(error: RunstateError) -> bool:
 def _is_final(error: RunstateError) -> bool:
     """Return whether retrying a renewal after this error can never succeed."""
     return 400 <= error.status < 500 and error.status != 429
+
+
+class DeadlineHeap[T: Hashable]:
+    """A min-heap with one deadline per item.
+
+    Removed and rescheduled items leave stale entries. Compaction keeps memory proportional to the number of live items.
+    """
+
+    def __init__(self) -> None:
+        self._times: dict[T, float] = {}
+        self._entries: list[tuple[float, int, T]] = []  # an entry is stale unless its time matches `_times`
+        self._numbers = itertools.count()
+
+    def __len__(self) -> int:
+        return len(self._times)
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(list(self._times))
+
+    def __contains__(self, item: T) -> bool:
+        return item in self._times
+
+    def put(self, item: T, at: float) -> None:
+        """Add an item, or replace its deadline."""
+        if self._times.get(item) != at:
+            self._times[item] = at
+            heapq.heappush(self._entries, (at, next(self._numbers), item))
+            self._compact()
+
+    def discard(self, item: T) -> None:
+        """Remove an item if it is present."""
+        if self._times.pop(item, None) is not None:
+            self._compact()
+
+    def first(self) -> tuple[float, T] | None:
+        """Return the earliest deadline and its item, or None if the heap is empty."""
+        while self._entries:
+            at, _, item = self._entries[0]
+            if self._times.get(item) == at:
+                return at, item
+            heapq.heappop(self._entries)
+        return None
+
+    def _compact(self) -> None:
+        if len(self._entries) > 2 * len(self._times) + STALE_ENTRIES_SLACK:
+            self._entries = [entry for entry in self._entries if self._times.get(entry[2]) == entry[0]]
+            heapq.heapify(self._entries)

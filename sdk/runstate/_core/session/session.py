@@ -21,8 +21,7 @@ from runstate._core.runtime.single_flight import SingleFlightCache
 from runstate._core.session.lease import grace_left_seconds
 from runstate._core.session.lease_renewer import LeaseRenewer
 from runstate._core.session.retry import BUSY_CODES, retry, retry_busy
-from runstate._core.transport.outage_clock import OutageClock
-from runstate._core.transport.retrying import Body, Reply, Transport
+from runstate._core.transport.retrying import Body, OutageClock, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import RunstateError, TimeoutError, UnavailableError
 

@@ -1,4 +1,4 @@
-"""Send one attempt of a request over pooled keep-alive connections.
+"""Send one attempt of a request over pooled keep-alive connections, and interpret its response.
 
 After a failure, what matters is whether the request may have been sent, so there are two exceptions: `NotSent` and
 `NoResponse`. Cancelling an attempt closes its connection, which tells the server that the client is gone.
@@ -17,21 +17,26 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import math
 import os
 import socket
 import ssl
+import time
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
+from functools import lru_cache
 from typing import Any
 
 import aiohttp
 from yarl import URL
 
 from runstate._core.runtime import clock
-from runstate._core.transport.cluster_clock import ClusterClock
+from runstate.codes import map_error
 from runstate.config.forward_proxy import Proxy
+from runstate.errors import RunstateError
 
 SHED_CODE = "SERVICE_RATE_LIMITED"  # an overloaded node rejected the request without applying it
 CONNECT_SECONDS = 1.5
@@ -55,6 +60,15 @@ _PROXY_REMEDY = "Check proxy= or RUNSTATE_PROXY, and that the proxy is running a
 _CREDENTIALS_REMEDY = "Put a valid user name and password in the proxy's URL, as in http://USER:PASSWORD@HOST:PORT."
 _SILENCE_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 _CREDENTIALS_STATUSES = (401, 407)  # tinyproxy answers a wrong password with 401
+
+# A node can send these without consulting the log, so they say nothing about an earlier attempt.
+_LOCAL_CODES = frozenset({"RATE_LIMITED", "RESOURCE_EXHAUSTED"})
+_CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
+_CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
+_CODES_OF_STATUS |= dict.fromkeys((400, 413, 414, 431), "VALIDATION_FAILED")
+
+DATE_PRECISION_SECONDS = 1.0
+DATE_LAG_SECONDS = 0.5  # a node caches its date, and the nodes' clocks differ slightly
 
 
 class AttemptError(Exception):
@@ -306,6 +320,9 @@ class _ResendWatch:
         raise NoResponse("the host has stopped responding")
 
 
+# ---------------------------------------------------------------------- attempts without a response
+
+
 def _classify(error: Exception, proxy: Proxy | None, within_seconds: float) -> AttemptError:
     """Convert an error of aiohttp."""
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
@@ -344,3 +361,103 @@ def _is_api_error(body: bytes) -> bool:
         return isinstance(json.loads(body)["error"]["code"], str)
     except (ValueError, LookupError, TypeError):
         return False
+
+
+# ---------------------------------------------------------------------- responses of nodes, and error pages of proxies
+
+
+def parse_body(response: Response) -> dict[str, Any] | None:
+    if not isinstance(response.body, bytes):
+        return response.body
+    try:
+        body = json.loads(response.body)
+    except ValueError:
+        return None
+    return body if isinstance(body, dict) else None
+
+
+def response_error(response: Response) -> RunstateError:
+    envelope = _envelope(response)
+    code = envelope.get("code") or _CODES_OF_STATUS.get(response.status, "UNAVAILABLE")
+    message = envelope.get("message") or _describe_status(response)
+    return map_error(
+        str(code),
+        response.status,
+        str(message),
+        envelope.get("requestId") or response.headers.get("X-Request-Id"),
+        _retry_after(response.headers),
+        details=envelope.get("details"),
+    )
+
+
+def is_inconclusive(response: Response, in_doubt: bool, attempt: int) -> bool:
+    """Return whether an error response leaves the request's outcome open.
+
+    Some proxies report a lost response with a status of their own, such as 524. After an attempt that may have been
+    applied, a page is conclusive only if it rejects the request as invalid, and thus would have rejected that one too.
+    """
+    if response.status < 300:
+        return False
+    if envelope := _envelope(response):
+        return attempt > 1 and str(envelope.get("code")) in _LOCAL_CODES
+    return response.status > 504 or (in_doubt and _CODES_OF_STATUS.get(response.status) != "VALIDATION_FAILED")
+
+
+def _envelope(response: Response) -> dict[str, Any]:
+    """Return the `error` object of a response, which is empty if it came from a proxy or load balancer."""
+    envelope = (parse_body(response) or {}).get("error")
+    return envelope if isinstance(envelope, dict) else {}
+
+
+def _describe_status(response: Response) -> str:
+    """Describe an error response that is not a node's."""
+    text = f"HTTP status {response.status}"
+    if response.status < 400:
+        return f"{text}: redirected to {response.headers.get('Location')}; set the endpoint to the final URL"
+    if response.status == 413:
+        return f"{text}: a proxy rejected the body as too large; send less, or raise the proxy's limit to 1 MiB"
+    return f"{text} from a proxy or another server, not from a node"
+
+
+def _retry_after(headers: Mapping[str, str]) -> float | None:
+    """Return the most exact wait, in seconds. A date is ignored, because the local clock may be wrong."""
+    for name, per_second in (("Retry-After-Ms", 1000), ("Retry-After", 1)):
+        with suppress(ValueError):
+            if 0 <= (seconds := float(headers.get(name, "")) / per_second) < math.inf:
+                return seconds
+    return None
+
+
+# ---------------------------------------------------------------------- the cluster's clock
+
+
+class ClusterClock:
+    """Estimates the cluster's time from the dates of its responses, which have whole seconds. Private loop only.
+
+    One second is added to a date, so that a deadline computed from the estimate is late rather than early. The estimate
+    then runs on with the local clock. If each response set it back to a whole second, a job whose deadline is just
+    after that second would pause again and again. So it goes back only if the cluster's clock must have done so.
+
+    Attributes:
+        offset_seconds: What to add to `clock.now` for the seconds since the epoch, or None before the first date.
+    """
+
+    def __init__(self) -> None:
+        self.offset_seconds: float | None = None
+
+    def record(self, date: str | None, sent_at: float) -> None:
+        """Record the date of a response that has just arrived. `sent_at` is its request's time, by `clock.now`."""
+        seconds = (_parse_date(date) or time.time()) + DATE_PRECISION_SECONDS
+        # The node may have written the date at any time during the request, and at any point of that second.
+        lowest = seconds - clock.now()
+        highest = seconds - sent_at + DATE_PRECISION_SECONDS + DATE_LAG_SECONDS
+        if self.offset_seconds is None or not lowest <= self.offset_seconds <= highest:
+            self.offset_seconds = lowest
+
+
+@lru_cache(maxsize=4)
+def _parse_date(date: str | None) -> float | None:
+    try:
+        return parsedate_to_datetime(date or "").timestamp()
+    except ValueError:
+        return None

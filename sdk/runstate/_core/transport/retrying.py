@@ -28,17 +28,22 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from runstate._core.runtime import clock
-from runstate._core.transport.coalescing import Coalescer
-from runstate._core.transport.encoding import encode_json
+from runstate._core.runtime import clock, native
+from runstate._core.transport.encoding import encode_json, require_ids
 from runstate._core.transport.endpoints import Endpoint, Endpoints
-from runstate._core.transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
-from runstate._core.transport.idempotency import IdempotencyKeys
-from runstate._core.transport.outage_clock import OutageClock
-from runstate._core.transport.paths import require_ids
-from runstate._core.transport.responses import is_inconclusive, parse_body, response_error
+from runstate._core.transport.http import (
+    SHED_CODE,
+    AttemptError,
+    HttpClient,
+    NoResponse,
+    NotSent,
+    Response,
+    is_inconclusive,
+    parse_body,
+    response_error,
+)
 from runstate._core.transport.retry_plan import LAST_ATTEMPT_SECONDS, Failure, Limits, RetryPlan
-from runstate._core.transport.write_limit import WriteLimit, new_work_kind
+from runstate._core.transport.writes import Coalescer, IdempotencyKeys, WriteLimit, new_work_kind
 from runstate.config import Config, forward_proxy
 from runstate.errors import (
     ConfigError,
@@ -48,19 +53,21 @@ from runstate.errors import (
 )
 from runstate.version import __version__
 
-logger = logging.getLogger("runstate")
-
 FEATURE_LEVEL = 9  # the lowest to which this SDK writes
 FIRST_ATTEMPT_SECONDS = 2.5
 RENEWAL_COPIES_MAX = 3
 SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again
 OVERLOAD_SECONDS = 30.0  # for this long after a request was shed, a timeout means overload rather than a failed node
+OUTAGE_SECONDS_MIN = 1.0  # a shorter wait is ordinary latency
 
 _TRANSIENT_STATUSES = frozenset({502, 503, 504})
 _REMOVED = "was removed from the cluster"  # in the 503 of a node that is about to exit
 _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
 
 Body = Mapping[str, Any] | bytes  # a JSON object, or the result of `encode_json`
+
+
+logger = logging.getLogger("runstate")
 
 
 @dataclass(frozen=True)
@@ -568,3 +575,51 @@ def _reply(response: Response, sent_at: float, in_doubt: bool) -> Reply:
             status=response.status,
         )
     return Reply(response.status, body or {}, sent_at, in_doubt)
+
+
+class OutageClock:
+    """Measures for how long the cluster has been unreachable, so that timers can leave that time out.
+
+    A stopwatch runs while any request waits for the cluster, and is reset whenever one is served. Its reading counts as
+    an outage once it exceeds `OUTAGE_SECONDS_MIN`. Only the private loop reports to it, and any thread can read it.
+    """
+
+    def __init__(self) -> None:
+        self._waiting = 0
+        # The seconds of past outages, the stopwatch's reading, and since when it has run on. They are replaced
+        # together, so that a request needs no lock.
+        self._state: tuple[float, float, float | None] = (0.0, 0.0, None)
+        self._lock = native.Lock()
+        self._highest_seconds = 0.0
+
+    def begin_wait(self) -> None:
+        """Note that a request starts to wait for a response, or for a node's backoff to end."""
+        self._waiting += 1
+        if self._waiting == 1:
+            past, unserved, _ = self._state
+            self._state = (past, unserved, clock.monotonic())
+
+    def end_wait(self) -> None:
+        """Note that such a wait has ended, in whatever way."""
+        self._waiting -= 1
+        if self._waiting == 0:
+            self._state = (*self._read(), None)
+
+    def record_served(self) -> None:
+        """Note that the cluster has served a request, if only with a refusal."""
+        self._state = (self._total(), 0.0, clock.monotonic() if self._waiting else None)
+
+    def seconds(self) -> float:
+        """Return the length of all outages so far, including one in progress. It never decreases."""
+        with self._lock:
+            # The private loop may stop the stopwatch just while this thread reads it.
+            self._highest_seconds = max(self._highest_seconds, self._total())
+            return self._highest_seconds
+
+    def _read(self) -> tuple[float, float]:
+        past, unserved, since = self._state
+        return past, unserved if since is None else unserved + clock.monotonic() - since
+
+    def _total(self) -> float:
+        past, unserved = self._read()
+        return past + unserved if unserved > OUTAGE_SECONDS_MIN else past

@@ -2,7 +2,7 @@
 
     value ── encoding ──> JSON ── shapes ──> value
                                      ^
-    function ── signatures ── annotations
+    function ──────────────── annotations
 
 `encode` also restores the value and compares the two, so a value that would come back changed is never stored. A
 step's result is private to its history, so `tags` record the differences instead.
@@ -10,28 +10,42 @@ step's result is private to its history, so `tags` record the differences instea
 
 from __future__ import annotations
 
+import ast
+import builtins
+import dataclasses
+import functools
+import inspect
 import json
 import logging
+import re
 import sys
+import textwrap
 import threading
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
+from types import FrameType
 from typing import Any, Literal
 
-from runstate._core.values import tags
-from runstate._core.values.annotations import compile_annotation
-from runstate._core.values.comparison import Comparison, is_identical
-from runstate._core.values.dropped import find_dropped, report_dropped
-from runstate._core.values.encoding import LOADER, Encoder, serialize
+from runstate._core.identity.definitions import closure
+from runstate._core.runtime import native
+from runstate._core.runtime.reporting import report
+from runstate._core.values import models, shapes, tags
+from runstate._core.values.annotations import SIGNATURE_OPTIONS, Namespace, compile_annotation, own_annotations
+from runstate._core.values.encoding import COLLECTIONS, LOADER, Comparison, Encoder, is_identical, serialize
 from runstate._core.values.models import is_model
 from runstate._core.values.shapes import ANY, Mismatch, Shape, resolve
-from runstate._core.values.signatures import MISSING, Site, function_name, input_annotation, result_annotation
 from runstate.errors import ConfigError, ValidationError
 
 _TOO_DEEP = "it contains itself or is nested too deeply. Remove the cycle or flatten it"
 _TAGS = "python"  # this SDK's entry in the `types` of a record
 _warning_lock = threading.Lock()
+
+MISSING: Any = inspect.Signature.empty
+
+_REPORTS = 1000  # producers choose the names of fields, so the memory for them needs a limit
+_report_lock = native.Lock()
+_reported: set[tuple[str, str]] = set()
 
 
 class Codec:
@@ -54,7 +68,7 @@ class Codec:
         self._subject = f"the {noun or role}" if function is None else f"the {role} of {function_name(function)}()"
         self._annotation = _describe(annotation)
         self._shape: Shape = ANY
-        self._pending = None if function is None or annotation is MISSING else (annotation, Site(function, annotation))
+        self._pending = None if function is None or annotation is MISSING else (annotation, _Site(function, annotation))
         self._warned = function is None
         self._annotation_is_wrong = False
         self._left_behind: str | None = None  # a class of the annotation that could not be pickled
@@ -116,7 +130,7 @@ class Codec:
         data, types = tags.split(data)
         try:
             value = LOADER.load(self._shape, data, "$")
-            dropped = find_dropped(value, data, self._shape)
+            dropped = _find_dropped(value, data, self._shape)
             value = tags.apply((types or {}).get(_TAGS), value)
         except (Mismatch, RecursionError) as problem:
             if self._annotation_is_wrong:
@@ -132,7 +146,7 @@ class Codec:
                     f"failed to restore {self._subject} as {self._annotation}: {kind} lacks the field {key!r:.80}. "
                     'Deploy the code that reads it, or use a pydantic model with extra="ignore" to drop it.'
                 )
-            report_dropped(dropped)
+            _report_dropped(dropped)
         return value
 
     def _serialize(self, data: Any) -> bytes:
@@ -265,12 +279,12 @@ class Codec:
 
 def result_codec(function: Callable[..., Any], *, is_step: bool = False) -> Codec:
     """Return the codec for a function's results."""
-    return Codec("result", function, result_annotation(function), is_step=is_step)
+    return Codec("result", function, _result_annotation(function), is_step=is_step)
 
 
 def input_codec(handler: Callable[..., Any]) -> Codec:
     """Return the codec for a handler's inputs. Raises ConfigError unless it can be called with one argument."""
-    return Codec("input", handler, input_annotation(handler))
+    return Codec("input", handler, _input_annotation(handler))
 
 
 def _is_importable(kind: type) -> bool:
@@ -291,3 +305,204 @@ PLAIN = Codec("input", None, MISSING)
 EVENT_DATA = Codec("input", None, MISSING, "data of the event")
 MESSAGE_DATA = Codec("input", None, MISSING, "data of the message")
 QUESTION_DATA = Codec("input", None, MISSING, "question")
+
+
+# ---------------------------------------------------------------------- the annotations of a function
+
+
+def function_name(function: Callable[..., Any]) -> str:
+    """Return the name by which the user knows a function."""
+    *_, inner = _layers(function)
+    name = str(getattr(inner, "__qualname__", type(inner).__name__))
+    return name.rpartition("<locals>.")[2].removesuffix(".__call__")
+
+
+def _result_annotation(function: Callable[..., Any]) -> Any:
+    """Return the return annotation, or MISSING."""
+    *_, inner = _layers(function)
+    if isinstance(inner, type):
+        return inner
+    signature = read_signature(inner)
+    return MISSING if signature is None else as_written(inner, "return", signature.return_annotation)
+
+
+def _input_annotation(handler: Callable[..., Any]) -> Any:
+    """Return the annotation of the parameter that receives a job's input, or MISSING.
+
+    Raises:
+        ConfigError: The handler cannot be called with exactly one positional argument.
+    """
+    outer, inner = read_signature(handler, follow_wrapped=False), read_signature(handler)
+    if inner is None:
+        return MISSING
+    if outer is not None and _input_parameter(outer) is None:
+        raise _arity_error(handler, outer)
+    if (parameter := _input_parameter(inner)) is None:  # a decorator may supply the other arguments
+        if all(_forwards(layer) for layer in _layers(handler) if hasattr(layer, "__wrapped__")):
+            raise _arity_error(handler, inner)
+        own = None if outer is None else _input_parameter(outer)
+        parameter = own and inner.parameters.get(own.name)
+    return MISSING if parameter is None else as_written(handler, parameter.name, parameter.annotation)
+
+
+def as_written(function: Callable[..., Any], name: str, annotation: Any) -> Any:
+    """Return an annotation from `read_signature`, or its text if it is lazy and cannot be evaluated."""
+    *_, inner = _layers(function)
+    return own_annotations(inner).get(name, annotation) if "ForwardRef(" in repr(annotation) else annotation
+
+
+def read_signature(function: Callable[..., Any], follow_wrapped: bool = True) -> inspect.Signature | None:
+    """Return a signature without failing on lazy annotations, or None if the callable has none."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, **SIGNATURE_OPTIONS)
+    except (TypeError, ValueError):
+        return None
+
+
+class _Site:
+    """The place where a function was defined.
+
+    String annotations can name classes that are local to an enclosing function, and that it defines later. The site
+    therefore keeps the frames of those functions, and its owner drops it after the first use.
+    """
+
+    def __init__(self, function: Callable[..., Any], annotation: Any) -> None:
+        *_, self._function = _layers(function)
+        self._frames: list[FrameType] = []
+        enclosing = getattr(self._function, "__qualname__", "").split(".")[:-1]
+        if not enclosing or annotation is MISSING or _is_builtin(annotation):
+            return
+        frame = inspect.currentframe()
+        while frame is not None:
+            if frame.f_code.co_name in enclosing and frame.f_globals is getattr(self._function, "__globals__", None):
+                self._frames.append(frame)
+            frame = frame.f_back
+
+    def namespace(self) -> Namespace:
+        """Return the names as they are now."""
+        function, local = self._function, {}
+        module = getattr(function, "__globals__", {})
+        owner = module.get(getattr(function, "__qualname__", "").rpartition(".")[0])
+        if isinstance(owner, type):
+            local.update({name: each for name, each in vars(owner).items() if isinstance(each, type)})
+        for frame in reversed(self._frames):
+            # A method such as `list` or `date` must not hide the type of that name.
+            local.update({name: each for name, each in frame.f_locals.items() if not inspect.isfunction(each)})
+        return Namespace(module, local | closure(function) if inspect.isfunction(function) else local)
+
+
+def _layers(function: Any) -> Iterator[Any]:
+    """Yield a callable and each one that it wraps, down to the function that has the annotations."""
+    for _ in range(100):  # a mock has every attribute
+        yield function
+        if inspect.ismethod(function):
+            function = function.__func__
+        elif isinstance(function, functools.partial):
+            function = function.func
+        elif hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        elif not isinstance(function, type) and inspect.isfunction(
+            call := inspect.getattr_static(function, "__call__", 0)
+        ):
+            function = call
+        else:
+            return
+
+
+def _input_parameter(signature: inspect.Signature) -> inspect.Parameter | None:
+    try:
+        signature.bind(None)
+    except TypeError:
+        return None
+    return next(iter(signature.parameters.values()))
+
+
+def _arity_error(handler: Callable[..., Any], signature: inspect.Signature) -> ConfigError:
+    bare = [each.replace(annotation=MISSING) for each in signature.parameters.values()]
+    return ConfigError(
+        f"queue: the handler {function_name(handler)}{inspect.Signature(bare)} cannot be called with exactly one "
+        "positional argument, the job's input. Take one parameter, such as a dataclass or a dict that holds several "
+        "values, and give any others a default."
+    )
+
+
+def _forwards(wrapper: Any) -> bool:
+    """Return whether a decorator's wrapper is known to pass on its arguments unchanged."""
+    if not inspect.isfunction(wrapper) or wrapper.__globals__.get("__name__", "").startswith("runstate."):
+        return inspect.ismethod(wrapper) or inspect.isfunction(wrapper) or hasattr(wrapper, "cache_info")
+    try:
+        definition = ast.parse(textwrap.dedent(inspect.getsource(wrapper.__code__))).body[0]
+    except (OSError, SyntaxError):
+        return False
+    if not isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
+        return False
+    nodes = list(ast.walk(definition))
+    names = {node.arg for node in ast.walk(definition.args) if isinstance(node, ast.arg)}
+    calls = [node for node in nodes if isinstance(node, ast.Call)]
+    passed = [[ast.unparse(each) for each in (*call.args, *call.keywords)] for call in calls]
+    forwarding = passed.count(ast.unparse(definition.args).split(", "))
+    uses = sum(isinstance(node, ast.Name) and node.id in names for node in nodes)
+    return forwarding > 0 and uses == forwarding * len(names)
+
+
+def _is_builtin(annotation: Any) -> bool:
+    """Return whether an annotation names only built-in types, such as `list[str]`."""
+    text = annotation.__name__ if type(annotation) is type else str(annotation)
+    return all(hasattr(builtins, name) or name in ("typing", "Any") for name in re.findall(r"\w+", text))
+
+
+# ---------------------------------------------------------------------- dropped fields
+
+
+def _find_dropped(value: Any, data: Any, shape: Shape) -> set[tuple[str, str]]:
+    """Return the type and the field of each part of `data` that was ignored when `value` was restored from it.
+
+    That happens when an old worker receives the input of a new producer.
+    """
+    if value is data or _is_own_form(value, data):
+        return set()
+    if found := set(_dropped(value, data, shape)):
+        with suppress(Mismatch, RecursionError):  # a class may write keys that it never reads
+            found -= set(_dropped(value, Encoder(lossless=False).encode(value, "$"), shape))
+    return found
+
+
+def _report_dropped(found: set[tuple[str, str]]) -> None:
+    """Warn once per type and field."""
+    with _report_lock:
+        new = sorted(found - _reported)[: _REPORTS - len(_reported)]
+        _reported.update(new)
+    for kind, key in new:
+        report(f"dropped the stored field {key!r:.80}, which {kind} lacks; deploy the code that reads a field first")
+
+
+def _is_own_form(value: Any, data: Any) -> bool:
+    """Return whether pydantic would write a model, or a list of models, as `data`. That is faster than a search."""
+    if type(value) is list and type(data) is list and len(value) == len(data):
+        return all(map(_is_own_form, value, data))
+    try:
+        return is_model(type(value)) and models.dump_model(value, by_alias=True, exclude_unset=True) == data
+    except Exception:  # a serializer can raise anything
+        return False
+
+
+def _dropped(value: Any, data: Any, shape: Shape, ignores: bool = False) -> Iterator[tuple[str, str]]:
+    """`ignores` is the setting of the enclosing model, which pydantic applies to its dataclasses and typed dicts."""
+    if value is data or not isinstance(data, (dict, list)):
+        return
+    kind, shape = type(value), shapes.select(shape, value)
+    typed_dict = getattr(shape, "typed_dict", "") if kind is dict else ""  # pydantic drops keys from these too
+    ignores = models.ignores_unknown_keys(kind) or (ignores and not is_model(kind))
+    if getattr(kind, "__pydantic_root_model__", False):
+        yield from _dropped(value.root, data, shape.part("root"))
+    elif isinstance(data, dict) and (typed_dict or is_model(kind) or dataclasses.is_dataclass(kind)):
+        values, names = value if typed_dict else models.field_values(value), models.names_by_key(kind)
+        for key, item in data.items():
+            if (name := str(names.get(key, key))) in values:
+                yield from _dropped(values[name], item, shape.part(name), ignores)
+            elif key not in names and not ignores and not models.reads_any_key(kind):
+                yield typed_dict or f"{kind.__module__}.{kind.__qualname__}", key
+    elif isinstance(value, dict if isinstance(data, dict) else COLLECTIONS) and len(value) == len(data):
+        items = (each.values() if isinstance(each, dict) else each for each in (value, data))
+        for index, (item, stored) in enumerate(zip(*items, strict=True)):
+            yield from _dropped(item, stored, shape.part(index), ignores)

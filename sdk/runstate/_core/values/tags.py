@@ -31,10 +31,8 @@ from zoneinfo import ZoneInfo
 
 from runstate._core.identity.keys import DICTS, from_numpy
 from runstate._core.values import models
-from runstate._core.values.comparison import COLLECTIONS, in_order, is_identical
-from runstate._core.values.encoding import Encoder, member_order
-from runstate._core.values.scalars import parse_scalar
-from runstate._core.values.shapes import FACTORIES, Mismatch
+from runstate._core.values.encoding import COLLECTIONS, Encoder, in_order, is_identical, member_order
+from runstate._core.values.shapes import FACTORIES, Mismatch, parse_scalar
 
 Node = dict[str, Any]
 

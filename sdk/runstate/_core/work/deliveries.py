@@ -27,19 +27,23 @@ from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.transport.retrying import Reply
 from runstate._core.values.surrogates import encode_utf8
-from runstate._core.work.delays import RetryLater
 from runstate._core.work.job_context import State
-from runstate._core.work.verdicts import Verdict, classify
+from runstate._core.work.verdicts import RetryLater, Verdict, classify
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 
 WAIT_MS_MAX = 30_000  # the server's limit on a long poll
 ERROR_CHARACTERS = 4_096  # the cluster keeps the start of an error
 TRACEBACK_CHARACTERS = 8_192  # and the end of a traceback
 
-logger = logging.getLogger("runstate")
-
 Fields = Mapping[str, Any]
 SendCompletion = Callable[[Fields], Awaitable[Fields]]
+
+HOLD_MS = 30_000
+HOLD_RENEW_SECONDS = 5.0
+HOLD_CHECK_SECONDS = 0.1
+HOLD_SECONDS_MAX = 600.0  # the cluster waits no longer
+
+logger = logging.getLogger("runstate")
 
 
 async def mailbox_id(space: Space, name: str) -> str:
@@ -53,6 +57,158 @@ async def mailbox_id(space: Space, name: str) -> str:
         raise NotFoundError(f"queue {name!r} does not exist in this space; {advice}", status=404)
 
     return await space.cached(("mailboxes", name), fetch)
+
+
+@dataclass(frozen=True)
+class Source:
+    """What to receive, and how.
+
+    Attributes:
+        space: The pinned space.
+        scope_id: The ID of the run.
+        queue_id: The ID of the queue.
+        admission: Receive only a task whose requirements are all available, and acquire them with it.
+        lease_seconds: The lease duration, or None for the default.
+        wait_ms: How long to wait, up to `WAIT_MS_MAX`.
+        descendants: Also receive from descendant runs.
+        history_format: The format of the histories that the worker can replay, or None.
+        outage_grace: The queue's grace period in seconds, or None for the client's.
+        build: The worker's build, which gets no job that it has declined, or None.
+        leftovers: Receive only declined jobs.
+        on_expiry: "CHARGE" if the money of an admission is charged when its worker dies.
+    """
+
+    space: Space
+    scope_id: str
+    queue_id: str
+    admission: bool
+    lease_seconds: int | None
+    wait_ms: float
+    descendants: bool
+    history_format: int | None = None
+    outage_grace: float | None = None
+    build: str | None = None
+    leftovers: bool = False
+    on_expiry: str | None = None
+
+
+async def receive(source: Source) -> LeasedMessage | None:
+    """Receive the next message or task, or None if none comes in time. Renewal begins with `start`."""
+    path = "/tasks/admit" if source.admission else f"/mailboxes/{quote_segment(source.queue_id)}/recv"
+    key = source.space.new_key()
+    reply = await _poll(source, path, key)
+    batch = await _track(source.space, [] if reply.status == 204 else [_leased(source, key, reply, reply.body)])
+    return batch[0] if batch else None
+
+
+async def admit_many(source: Source, count: int) -> tuple[list[LeasedMessage], bool]:
+    """Admit up to `count` tasks. Also return whether more could start."""
+    key = source.space.new_key()
+    reply = await _poll(source, "/tasks/admit-many", key, maxTasks=count)
+    if reply.status == 204:
+        return [], False
+    source.space.acknowledge(key)  # from now on, each delivery is returned by its token
+    batch = [_leased(source, None, reply, task) for task in reply.body["tasks"]]
+    return await _track(source.space, batch), reply.body.get("more", False)
+
+
+async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
+    """Send a request for deliveries, and withdraw it if an attempt may deliver something unseen."""
+    space = source.space
+    wait_ms = min(round(source.wait_ms), WAIT_MS_MAX)
+    body = {
+        "scopeId": source.scope_id,
+        "holder": space.session.holder,
+        "holderSession": space.session.id,
+        "waitMs": wait_ms,
+        "includeDescendants": source.descendants,
+        **drop_none(leaseSeconds=source.lease_seconds, historyFormat=source.history_format),
+        **drop_none(build=source.build, leftovers=source.leftovers or None, onExpiry=source.on_expiry),
+        **fields,
+    }
+    if source.admission:
+        body["mailboxId"] = source.queue_id
+    reply = None
+    try:
+        reply = await space.request("POST", path, body, idempotency_key=key, long_poll_seconds=wait_ms / 1000)
+    finally:
+        if (reply is None or reply.status == 204) and space.is_in_doubt(key):
+            private_loop().spawn(withdraw(space, key))
+    return reply
+
+
+def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> LeasedMessage:
+    message = {**delivery, "id": delivery["messageId"]} if source.admission else delivery["message"]
+    lease = Lease(
+        _describe_task(message) if "taskKey" in message else f"message {message['id']}",
+        source.space.id,
+        f"/messages/{message['id']}/renew",
+        {"token": delivery["token"]},
+        source.lease_seconds,
+        reply.sent_at,
+        delivery["leaseExpiresAt"],
+        (delivery["token"], 0),
+    )
+    lease.message_id = message["id"]
+    lease.grant_ids = delivery.get("grants", ())
+    received = LeasedMessage(source.space, key, lease, message, source.queue_id)
+    received.grace_seconds = _grace_seconds(source, message)
+    return received
+
+
+def _grace_seconds(source: Source, message: Fields) -> float:
+    """Slots and a partition's limit promise that work does not overlap. Only its queue can waive the latter."""
+    if message.get("grants"):
+        return 0.0
+    if source.outage_grace is not None:
+        return source.outage_grace
+    return 0.0 if "perPartition" in message else source.space.session.config.outage_grace or 0.0
+
+
+def _describe_task(task: Fields) -> str:
+    """Name a task by an ID that `runstate explain` accepts, and by its key. Its label may show its input."""
+    return f"job {task['taskId']} ({task['taskKey']})" if "taskId" in task else f"job {task['taskKey']!r}"
+
+
+async def _track(space: Space, batch: list[LeasedMessage]) -> list[LeasedMessage]:
+    """Track the leases of one response, and return the deliveries that are still valid. An error withdraws them all."""
+    if batch and is_due(batch[0].lease):
+        try:
+            renewals = [space.leases.begin_after_wait(received.lease) for received in batch]
+            outcomes = await asyncio.gather(*renewals, return_exceptions=True)
+            batch = [
+                each for each, outcome in zip(batch, outcomes, strict=True) if not isinstance(outcome, LeaseLostError)
+            ]
+            for outcome in outcomes:
+                if isinstance(outcome, BaseException) and not isinstance(outcome, LeaseLostError):
+                    raise outcome
+        except (asyncio.CancelledError, RunstateError):
+            withdraw_all(batch)
+            raise
+    for received in batch:
+        space.leases.let_expire(received.lease)
+    return batch
+
+
+def withdraw_all(batch: Iterable[LeasedMessage]) -> None:
+    """Return deliveries whose work never started to their queue, in the background."""
+    for received in batch:
+        return_abandoned(received)
+
+
+def return_abandoned(received: LeasedMessage | None) -> None:
+    """Like `withdraw_all`, for the result of `receive`."""
+    if received is not None:
+        private_loop().spawn(received.withdraw())
+
+
+async def withdraw(space: Space, key: str) -> None:
+    """Withdraw whatever the receive request with this idempotency key delivered."""
+    failure = "failed to withdraw an abandoned receive request, so any message it leased waits for the lease to expire"
+    await send_with_retries(lambda: space.request("POST", "/messages/withdraw", {"idempotencyKey": key}), failure)
+
+
+# ---------------------------------------------------------------------- reporting the outcome
 
 
 class LeasedMessage:
@@ -243,150 +399,51 @@ def _escape_surrogates(text: str) -> str:
     return encode_utf8(text, "backslashreplace").decode()
 
 
-@dataclass(frozen=True)
-class Source:
-    """What to receive, and how.
+class HookHold:
+    """Keeps a job's failure hook from starting while code of an attempt that has ended is still running.
 
-    Attributes:
-        space: The pinned space.
-        scope_id: The ID of the run.
-        queue_id: The ID of the queue.
-        admission: Receive only a task whose requirements are all available, and acquire them with it.
-        lease_seconds: The lease duration, or None for the default.
-        wait_ms: How long to wait, up to `WAIT_MS_MAX`.
-        descendants: Also receive from descendant runs.
-        history_format: The format of the histories that the worker can replay, or None.
-        outage_grace: The queue's grace period in seconds, or None for the client's.
-        build: The worker's build, which gets no job that it has declined, or None.
-        leftovers: Receive only declined jobs.
-        on_expiry: "CHARGE" if the money of an admission is charged when its worker dies.
+    A step cannot always be interrupted. If its effect came after the hook had cleaned up, nothing would undo it. The
+    hold begins by itself if the lease is lost.
     """
 
-    space: Space
-    scope_id: str
-    queue_id: str
-    admission: bool
-    lease_seconds: int | None
-    wait_ms: float
-    descendants: bool
-    history_format: int | None = None
-    outage_grace: float | None = None
-    build: str | None = None
-    leftovers: bool = False
-    on_expiry: str | None = None
+    def __init__(self, received: LeasedMessage, is_running: Callable[[], bool]) -> None:
+        """`is_running` returns whether the handler or a step is running. It is called on the private loop."""
+        self._received = received
+        self._is_running = is_running
+        self._has_begun = False
+        self._first_sent = asyncio.Event()
+        received.lease.signal.add_callback(partial(private_loop().post, self._begin))
 
+    async def precede_outcome(self) -> None:
+        """Hold the hook before an outcome is reported that could start it. Runs on the private loop."""
+        if self._is_running():
+            self._begin()
+            await self._first_sent.wait()
 
-async def receive(source: Source) -> LeasedMessage | None:
-    """Receive the next message or task, or None if none comes in time. Renewal begins with `start`."""
-    path = "/tasks/admit" if source.admission else f"/mailboxes/{quote_segment(source.queue_id)}/recv"
-    key = source.space.new_key()
-    reply = await _poll(source, path, key)
-    batch = await _track(source.space, [] if reply.status == 204 else [_leased(source, key, reply, reply.body)])
-    return batch[0] if batch else None
+    def _begin(self) -> None:
+        if not self._has_begun:
+            self._has_begun = True
+            private_loop().spawn_daemon(self._hold())
 
-
-async def admit_many(source: Source, count: int) -> tuple[list[LeasedMessage], bool]:
-    """Admit up to `count` tasks. Also return whether more could start."""
-    key = source.space.new_key()
-    reply = await _poll(source, "/tasks/admit-many", key, maxTasks=count)
-    if reply.status == 204:
-        return [], False
-    source.space.acknowledge(key)  # from now on, each delivery is returned by its token
-    batch = [_leased(source, None, reply, task) for task in reply.body["tasks"]]
-    return await _track(source.space, batch), reply.body.get("more", False)
-
-
-async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
-    """Send a request for deliveries, and withdraw it if an attempt may deliver something unseen."""
-    space = source.space
-    wait_ms = min(round(source.wait_ms), WAIT_MS_MAX)
-    body = {
-        "scopeId": source.scope_id,
-        "holder": space.session.holder,
-        "holderSession": space.session.id,
-        "waitMs": wait_ms,
-        "includeDescendants": source.descendants,
-        **drop_none(leaseSeconds=source.lease_seconds, historyFormat=source.history_format),
-        **drop_none(build=source.build, leftovers=source.leftovers or None, onExpiry=source.on_expiry),
-        **fields,
-    }
-    if source.admission:
-        body["mailboxId"] = source.queue_id
-    reply = None
-    try:
-        reply = await space.request("POST", path, body, idempotency_key=key, long_poll_seconds=wait_ms / 1000)
-    finally:
-        if (reply is None or reply.status == 204) and space.is_in_doubt(key):
-            private_loop().spawn(withdraw(space, key))
-    return reply
-
-
-def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> LeasedMessage:
-    message = {**delivery, "id": delivery["messageId"]} if source.admission else delivery["message"]
-    lease = Lease(
-        _describe_task(message) if "taskKey" in message else f"message {message['id']}",
-        source.space.id,
-        f"/messages/{message['id']}/renew",
-        {"token": delivery["token"]},
-        source.lease_seconds,
-        reply.sent_at,
-        delivery["leaseExpiresAt"],
-        (delivery["token"], 0),
-    )
-    lease.message_id = message["id"]
-    lease.grant_ids = delivery.get("grants", ())
-    received = LeasedMessage(source.space, key, lease, message, source.queue_id)
-    received.grace_seconds = _grace_seconds(source, message)
-    return received
-
-
-def _grace_seconds(source: Source, message: Fields) -> float:
-    """Slots and a partition's limit promise that work does not overlap. Only its queue can waive the latter."""
-    if message.get("grants"):
-        return 0.0
-    if source.outage_grace is not None:
-        return source.outage_grace
-    return 0.0 if "perPartition" in message else source.space.session.config.outage_grace or 0.0
-
-
-def _describe_task(task: Fields) -> str:
-    """Name a task by an ID that `runstate explain` accepts, and by its key. Its label may show its input."""
-    return f"job {task['taskId']} ({task['taskKey']})" if "taskId" in task else f"job {task['taskKey']!r}"
-
-
-async def _track(space: Space, batch: list[LeasedMessage]) -> list[LeasedMessage]:
-    """Track the leases of one response, and return the deliveries that are still valid. An error withdraws them all."""
-    if batch and is_due(batch[0].lease):
+    async def _hold(self) -> None:
+        time = asyncio.get_running_loop().time
+        until = time() + HOLD_SECONDS_MAX
+        renew_at = time()
         try:
-            renewals = [space.leases.begin_after_wait(received.lease) for received in batch]
-            outcomes = await asyncio.gather(*renewals, return_exceptions=True)
-            batch = [
-                each for each, outcome in zip(batch, outcomes, strict=True) if not isinstance(outcome, LeaseLostError)
-            ]
-            for outcome in outcomes:
-                if isinstance(outcome, BaseException) and not isinstance(outcome, LeaseLostError):
-                    raise outcome
-        except (asyncio.CancelledError, RunstateError):
-            withdraw_all(batch)
-            raise
-    for received in batch:
-        space.leases.let_expire(received.lease)
-    return batch
+            while self._is_running() and time() < until:
+                if time() >= renew_at:
+                    await self._send(HOLD_MS)
+                    self._first_sent.set()
+                    renew_at = time() + HOLD_RENEW_SECONDS
+                await asyncio.sleep(HOLD_CHECK_SECONDS)
+        finally:
+            self._first_sent.set()
+        await self._send(0)  # also if it has sent no hold, because the cluster would wait for the lease to expire
 
-
-def withdraw_all(batch: Iterable[LeasedMessage]) -> None:
-    """Return deliveries whose work never started to their queue, in the background."""
-    for received in batch:
-        return_abandoned(received)
-
-
-def return_abandoned(received: LeasedMessage | None) -> None:
-    """Like `withdraw_all`, for the result of `receive`."""
-    if received is not None:
-        private_loop().spawn(received.withdraw())
-
-
-async def withdraw(space: Space, key: str) -> None:
-    """Withdraw whatever the receive request with this idempotency key delivered."""
-    failure = "failed to withdraw an abandoned receive request, so any message it leased waits for the lease to expire"
-    await send_with_retries(lambda: space.request("POST", "/messages/withdraw", {"idempotencyKey": key}), failure)
+    async def _send(self, hold_ms: int) -> None:
+        received = self._received
+        path = f"/messages/{quote_segment(received.message['id'])}/hold-hook"
+        try:
+            await received.space.request("POST", path, {**received.lease.body, "holdMs": hold_ms})
+        except RunstateError as error:  # a hold is renewed soon, and expires by itself
+            logger.info("failed to hold back or release the failure hook of %s: %s", received.lease.label, error)

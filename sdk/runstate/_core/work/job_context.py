@@ -9,21 +9,23 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from datetime import datetime
 from enum import Enum, IntEnum, auto
 from typing import Any, Protocol
 from weakref import WeakSet
 
-from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime import frame_leases
 from runstate._core.runtime.signals import Callback, Removal, Signal
 from runstate._core.session.lease import Lease
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
-from runstate._core.values.timestamps import from_rfc3339
 from runstate._core.work.lease_guard import LeaseGuard
 from runstate.errors import LeaseLostError, RunstateError, StoppedError
 
 JOB: ContextVar[JobContext | None] = ContextVar("runstate_job", default=None)
 _IN_JOB_WAIT = ContextVar("runstate_in_job_wait", default=False)
+# Marks the work that a job has submitted to a thread pool. Unlike a task, it leaves its job when that has ended.
+POOL_JOB: ContextVar[JobContext | None] = ContextVar("runstate_pool_job", default=None)
 
 
 class State(IntEnum):
@@ -235,7 +237,11 @@ class JobContext:
     def reopens_job(self, task: Mapping[str, Any]) -> bool:
         """Return whether an awaited job has failed, and is older than the retry for which this attempt works."""
         at = self.delivery.message.get("retriedAt")
-        return at is not None and task["state"] == "FAILED" and from_rfc3339(task["createdAt"]) < from_rfc3339(at)
+        return (
+            at is not None
+            and task["state"] == "FAILED"
+            and datetime.fromisoformat(task["createdAt"]) < datetime.fromisoformat(at)
+        )
 
     def reopening_fields(self, run_id: str, key: str) -> dict[str, Any] | None:
         """Return the fields that forget a failed `once` key for a retry, or None. Each key gets them one time."""
@@ -250,6 +256,11 @@ def job_in(space: Space) -> JobContext | None:
     """Return the context of the running handler, if it has a job of this space and cluster."""
     job = JOB.get()
     return job if job is not None and "taskId" in job.delivery.message and space.is_same(job.delivery.space) else None
+
+
+def is_settled(job: JobContext) -> bool:
+    """Return whether an attempt has ended by itself, as opposed to running or having been aborted."""
+    return job.delivery.state in (State.FINISHING, State.ENDED) and not job.has_ended
 
 
 def waiter_fields(space: Space) -> dict[str, str]:

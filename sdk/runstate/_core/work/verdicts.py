@@ -21,7 +21,8 @@ from typing import Any, Literal
 from runstate import errors
 from runstate._core.transport.encoding import drop_none
 from runstate._core.work.call_tracking import never_started
-from runstate._core.work.delays import RetryLater
+from runstate.config.units import Duration, parse_duration
+from runstate.errors import ConfigError
 
 _FINAL = "_final"  # the attribute with which `mark_final` marks an error
 _DIFFERENCES = ("input_differs", "options_differ")  # between a send and what its key or its queue has stored
@@ -32,6 +33,8 @@ _OVERSIZED = re.compile(
     r"|longer than the model's context length|request too large for",
     re.IGNORECASE,
 )
+
+DELAY_SECONDS_MAX = 365 * 86_400  # the cluster's limit
 
 
 @dataclass(frozen=True)
@@ -186,3 +189,38 @@ def _cause(error: errors.RunstateError | None) -> dict[str, Any] | None:
         return None
     exhausted = untagged or bool(details.get("exhausted"))
     return drop_none(code=error.code, budget=details.get("name"), key=details.get("key"), exhausted=exhausted)
+
+
+# ---------------------------------------------------------------------- delays
+
+
+class RetryLater(Exception):
+    """Raise this in a handler to pause its job for a while.
+
+    The job frees its worker and uses no attempt. After the delay, or after `Job.wake`, the handler runs again from its
+    start, so make the job durable or put finished work under `once`. A `once` function that raises it uses no attempt
+    either.
+
+    It also counts as the cause of another error, and in an exception group that has no other failure.
+
+    Args:
+        delay: How long to wait, in seconds or as a string such as `"3d"`. At most 365 days.
+
+    Attributes:
+        seconds: The delay in seconds.
+
+    Raises:
+        ConfigError: The delay is invalid.
+    """
+
+    def __init__(self, delay: Duration) -> None:
+        self.seconds = parse_delay(delay, "RetryLater")
+        super().__init__(delay)
+
+
+def parse_delay(value: Duration, what: str) -> float:
+    """Return a delay in seconds. Raises ConfigError if it is invalid or longer than the cluster accepts."""
+    seconds = parse_duration(value, what)
+    if seconds > DELAY_SECONDS_MAX:
+        raise ConfigError(f"{what}: must be at most 365 days, not {value!r:.80}")
+    return seconds

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 
 from runstate._core.runtime import clock
 from runstate._core.runtime.signals import Flag, Signal, call_in
-from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate._core.runtime.threads import in_a_loop
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.routines import Routine
 

@@ -16,7 +16,7 @@ from runstate._core.runtime import clock, worker_loop
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.reporting import report
 from runstate._core.runtime.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_blocking
-from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate._core.runtime.threads import in_a_loop
 from runstate._core.work.charges import note_paused
 from runstate.durable.engine import cut_off
 from runstate.durable.engine.branches import IDLE_SECONDS, let_siblings_continue

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from runstate._core.runtime.frames import joins
+from runstate._core.runtime import awaiters
 from runstate._core.runtime.reporting import report, report_once
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.routines import ENDED, Routine
@@ -32,20 +32,20 @@ async def warn_of_plain_code(routine: Routine) -> None:
     if not is_sleeping or routine.is_inspected or root is None or root.get_loop() is not asyncio.get_running_loop():
         return
     routine.is_inspected = True  # or each of a thousand parallel waits would look at all the others
-    with suppress(*joins.UNKNOWN_INTERNALS):
+    with suppress(*awaiters.UNKNOWN_INTERNALS):
         # Another task does this, because only a suspended task shows what it waits for.
         await asyncio.ensure_future(_inspect(routine, root, asyncio.current_task()))
 
 
 async def _inspect(routine: Routine, root: asyncio.Task[Any], interrupted: object) -> None:
     execution = routine.execution
-    leaves = dict(joins.leaves(root))
+    leaves = dict(awaiters.leaves(root))
     callers = list(routine.callers)
     # Otherwise a task that seems to do plain work may be waiting for an interrupted call in a way that is unknown here.
     if interrupted not in leaves or not all(isinstance(each, asyncio.Task) for each in callers):
         return
     awaits_jobs = any(routine in wait.routine.lineage() for wait in list(execution.job_waits))
-    if awaits_jobs and any(is_timed and joins.is_in_sdk(task) for task, is_timed in leaves.items()):
+    if awaits_jobs and any(is_timed and awaiters.is_in_sdk(task) for task, is_timed in leaves.items()):
         report_once(
             f"job {execution.task_id} pauses while it waits for another job under a timer of its own, such as "
             "`asyncio.wait_for`. That timer does not run during the pause, so it may never fire. Pass timeout= to "
@@ -53,7 +53,7 @@ async def _inspect(routine: Routine, root: asyncio.Task[Any], interrupted: objec
             ("own timer", execution.job.delivery.queue_id),
         )
     for task in {*leaves, *callers}:
-        if not task.done() and (frame := joins.find_plain_work(task)) is not None:
+        if not task.done() and (frame := awaiters.find_plain_work(task)) is not None:
             report_once(
                 f"job {execution.task_id} pauses, which cancels the work of {frame.f_code.co_name!r} in "
                 f"{frame.f_code.co_filename}:{frame.f_lineno}. Outside a step, such work looks idle, so the job sleeps "

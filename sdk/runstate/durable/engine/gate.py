@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.runtime.signals import AnyOf
-from runstate._core.work.delays import RetryLater
 from runstate._core.work.job_context import confirm_attempt
+from runstate._core.work.verdicts import RetryLater
 from runstate.durable.engine import branches, overtaking, passing_errors, turns
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.engine.queue_slots import QUEUE_SLOTS

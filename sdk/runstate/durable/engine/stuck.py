@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from runstate._core.runtime.reporting import report
-from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate._core.runtime.threads import in_a_loop
 from runstate._core.transport.encoding import drop_none
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.history.rules import Record

@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from runstate._core.runtime import clock
 from runstate._core.runtime.signals import AnyOf, Flag
-from runstate._core.work.delays import DELAY_SECONDS_MAX
+from runstate._core.work.verdicts import DELAY_SECONDS_MAX
 from runstate.durable.engine import overtaking
 from runstate.durable.engine.branches import IDLE_SECONDS
 from runstate.durable.engine.calls import DurableCall

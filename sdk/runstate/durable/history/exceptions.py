@@ -15,8 +15,8 @@ from functools import reduce
 from typing import Any
 
 from runstate import errors
-from runstate._core.waits.deadlocks.waits import DeadlockTimeoutError
-from runstate._core.work.delays import RetryLater
+from runstate._core.waits.deadlocks import DeadlockTimeoutError
+from runstate._core.work.verdicts import RetryLater
 
 REDACTED = "[redacted]"
 

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -30,7 +31,6 @@ from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.values import payloads
 from runstate._core.values.encoding import serialize
-from runstate._core.values.timestamps import from_rfc3339
 from runstate._core.work.job_context import JobContext
 from runstate.durable.history import upcast
 from runstate.durable.history.rules import FORMAT, HANDLER, STARTS, History, Kind, Record
@@ -168,7 +168,7 @@ class Store:
                 self.has_start_note = True
                 self._started_at_ms = start_notes[0].body["startedAt"]
             elif heads:
-                self._started_at_ms = round(1000 * from_rfc3339(heads[0][0]["at"]).timestamp())
+                self._started_at_ms = round(1000 * datetime.fromisoformat(heads[0][0]["at"]).timestamp())
 
     def _add(self, record: Record) -> None:
         self.history.add(record)
@@ -221,7 +221,7 @@ class Store:
         if wait.number in self._answers:
             return self._messages[self._answers[wait.number]]
         earliest = min(filter(None, map(self._pending.get, topics)), key=lambda numbers: numbers[0], default=None)
-        if earliest is None or from_rfc3339(self._messages[earliest[0]]["at"]).timestamp() > sent_by:
+        if earliest is None or datetime.fromisoformat(self._messages[earliest[0]]["at"]).timestamp() > sent_by:
             return None
         return self._messages[earliest[0]]
 

@@ -6,16 +6,15 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from datetime import datetime
 from typing import Any, TypeVar
 
 from runstate._core.runtime import clock
 from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.signals import call_in
 from runstate._core.session.session import Space
-from runstate._core.values.timestamps import from_rfc3339
-from runstate._core.waits.deadlocks.waits import Wait
-from runstate._core.work.job_context import job_in
-from runstate._core.work.pool_work import POOL_JOB
+from runstate._core.waits.deadlocks import Wait
+from runstate._core.work.job_context import POOL_JOB, job_in
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.history.rules import HANDLER
 from runstate.durable.state.attempt_end import TARGETS_MAX, Phase
@@ -85,7 +84,7 @@ def is_late(wait: JobWait | None, task: Mapping[str, Any]) -> bool:
     """Return whether a job has ended only after a deadline that passed during a pause."""
     if wait is None or not wait.is_resumed or "endedAt" not in task:
         return False
-    return from_rfc3339(task["endedAt"]).timestamp() > wait.until
+    return datetime.fromisoformat(task["endedAt"]).timestamp() > wait.until
 
 
 async def block(

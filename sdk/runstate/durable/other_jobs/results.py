@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from functools import partial
 
-from runstate._core.runtime.frames import joins
+from runstate._core.runtime import awaiters
 from runstate._core.runtime.reporting import report_once
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.other_jobs.children import Child, Task
@@ -27,7 +27,7 @@ def _is_race_between_threads(routine: Routine) -> bool:
     owner = routine.runner
     if not isinstance(owner, threading.Thread) or owner is threading.current_thread():
         return False
-    return joins.takes_results_as_they_come(owner)
+    return awaiters.takes_results_as_they_come(owner)
 
 
 def _warn_of_race(routine: Routine) -> None:

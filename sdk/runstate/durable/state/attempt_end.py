@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from runstate._core.runtime import native
 from runstate._core.runtime.signals import Flag
-from runstate._core.work.delays import DELAY_SECONDS_MAX, RetryLater
+from runstate._core.work.verdicts import DELAY_SECONDS_MAX, RetryLater
 from runstate.durable.history.rules import Record
 from runstate.durable.state.restarts import LEFT_BEHIND, Restart
 

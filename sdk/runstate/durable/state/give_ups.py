@@ -7,8 +7,8 @@ first pace while such a timer runs. Otherwise the timers of other branches would
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import datetime
 
-from runstate._core.values.timestamps import from_rfc3339
 from runstate.durable.history.rules import Record
 from runstate.durable.history.store import Store
 from runstate.errors import RunstateError
@@ -47,8 +47,10 @@ class GiveUps:
         """Return the time by `clock.monotonic` before which a record must not return, or 0."""
         if not (self._timers and record.at):
             return 0
-        at = from_rfc3339(record.at)
-        gaps = (((from_rfc3339(note.at) - at).total_seconds(), note, fires_at) for note, fires_at in self._timers)
+        at = datetime.fromisoformat(record.at)
+        gaps = (
+            ((datetime.fromisoformat(note.at) - at).total_seconds(), note, fires_at) for note, fires_at in self._timers
+        )
         return max((fires_at - gap for gap, note, fires_at in gaps if 0 < gap < note.body["after"]), default=0)
 
     def record(self, key: str, seconds: float, *, by_timer: bool) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.transport.encoding import quote_segment
-from runstate._core.work.delays import RetryLater
 from runstate._core.work.job_context import JobContext
+from runstate._core.work.verdicts import RetryLater
 from runstate.durable.history.store import Store
 from runstate.durable.state import restarts, streaming
 from runstate.durable.state.routines import Execution

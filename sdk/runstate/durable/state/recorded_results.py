@@ -12,8 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._core.work.delays import RetryLater
-from runstate._core.work.verdicts import failed_job_ids
+from runstate._core.work.verdicts import RetryLater, failed_job_ids
 from runstate.durable.history.rules import Record, Replay, timeouts_of
 from runstate.durable.history.store import Store
 from runstate.durable.state.gaps import Gaps

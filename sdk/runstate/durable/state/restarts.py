@@ -6,7 +6,7 @@ The count is a note, because each delivery can go to another worker.
 from __future__ import annotations
 
 from runstate._core.runtime.reporting import report
-from runstate._core.work.delays import RetryLater
+from runstate._core.work.verdicts import RetryLater
 from runstate.durable.history.rules import HANDLER
 from runstate.durable.history.store import Store
 from runstate.errors import RunstateError

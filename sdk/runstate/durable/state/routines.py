@@ -15,12 +15,11 @@ from weakref import WeakSet
 
 from runstate._core.runtime import clock
 from runstate._core.runtime.signals import Flag, Signal, call_in
-from runstate._core.waits.deadlocks.waits import Wait
+from runstate._core.waits.deadlocks import Wait
 from runstate._core.work.call_tracking import call_variable, setting
-from runstate._core.work.hook_hold import HOLD_SECONDS_MAX
-from runstate._core.work.job_context import JobContext
-from runstate._core.work.pool_work import POOL_JOB
-from runstate._core.work.refusals import ROUTINE_REFUSALS, Refusals
+from runstate._core.work.charges import ROUTINE_REFUSALS, Refusals
+from runstate._core.work.deliveries import HOLD_SECONDS_MAX
+from runstate._core.work.job_context import POOL_JOB, JobContext
 from runstate.durable.history.embeddings import Embeddings
 from runstate.durable.history.facts import Facts
 from runstate.durable.history.rules import HANDLER, Record, Replay

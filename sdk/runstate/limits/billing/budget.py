@@ -15,10 +15,9 @@ from runstate._core.session.lease import Lease
 from runstate._core.session.session import Space
 from runstate._core.values import money
 from runstate._core.work.call_tracking import CallTracker
-from runstate._core.work.charges import Bill
+from runstate._core.work.charges import Bill, note_refusal
 from runstate._core.work.context import RunContext
 from runstate._core.work.job_context import raise_if_attempt_ended
-from runstate._core.work.refusals import note_refusal
 from runstate.config.units import Amount, Duration, parse_duration
 from runstate.errors import BudgetExceededError, ConfigError, ConflictError
 from runstate.limits.billing.budget_settings import declared_budget_settings

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from runstate._core.runtime.frame_leases import FrameLease
 from runstate._core.runtime.loop import private_loop, run_async, run_sync
 from runstate._core.session.background_retry import end_in_time
 from runstate._core.session.lease import Lease
 from runstate._core.session.session import Space
-from runstate._core.waits import deadlocks
 from runstate._core.work import call_tracking
 from runstate._core.work.charges import Bill, reporting_to
 from runstate._core.work.context import RunContext, use_context
@@ -239,7 +239,7 @@ async def _guard_async(hooks: CallHooks, scheduler: Scheduler) -> AsyncIterator[
     try:
         with (
             use_context(hooks.context, hooks.span_name),
-            deadlocks.holding(hooks.lease),
+            FrameLease(hooks.lease),
             outside_history(hooks.serves_others),
         ):
             yield
@@ -313,7 +313,7 @@ def _guard(hooks: CallHooks, scheduler: Scheduler) -> Iterator[None]:
     try:
         with (
             use_context(hooks.context, hooks.span_name),
-            deadlocks.holding(hooks.lease),
+            FrameLease(hooks.lease),
             outside_history(hooks.serves_others),
         ):
             yield

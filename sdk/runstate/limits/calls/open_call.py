@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from runstate._core.runtime import native
+from runstate._core.runtime.frame_leases import FrameLease
 from runstate._core.runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
-from runstate._core.waits import deadlocks
 from runstate._core.work import call_tracking
 from runstate._core.work.job_context import JOB
 from runstate._core.work.lease_guard import LeaseGuard
@@ -74,7 +74,7 @@ class OpenCall:
             keeping_busy(self.hooks.busy_call, is_paid=True),
             call_tracking.resuming(self._variables),
             tracking,
-            deadlocks.holding(self.hooks.lease),
+            FrameLease(self.hooks.lease),
         ):
             yield
 

@@ -11,8 +11,7 @@ from typing import Any, TypeVar, cast
 
 from runstate._core.runtime.checking import is_checking
 from runstate._core.runtime.loop import run_async, run_sync
-from runstate._core.runtime.sync_bridge import in_a_loop
-from runstate._core.runtime.threads import is_async
+from runstate._core.runtime.threads import in_a_loop, is_async
 from runstate._core.work import call_tracking
 from runstate.durable.state.routines import keeping_busy
 from runstate.errors import ConfigError

@@ -8,11 +8,10 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from runstate._core.identity.definitions import define
-from runstate._core.identity.fingerprints import Fingerprint, extend_key, fingerprint
+from runstate._core.identity.fingerprints import DataReader, Fingerprint, digest_captured, extend_key, fingerprint
 from runstate._core.identity.keys import check_name, work_key
-from runstate._core.identity.plain_data import DataReader, digest_captured
-from runstate._core.values.defaults import without_defaults
-from runstate._core.values.signatures import as_written, read_signature
+from runstate._core.values.codec import as_written, read_signature
+from runstate._core.values.models import without_defaults
 from runstate._core.work.job_context import JOB
 from runstate.errors import ConfigError
 from runstate.limits.once import frameworks

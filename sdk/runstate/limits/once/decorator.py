@@ -25,9 +25,9 @@ from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate._core.values import payloads
 from runstate._core.values.codec import Codec, result_codec
+from runstate._core.work.charges import quotes_refused_key, refusals_under
 from runstate._core.work.context import RunContext, context
 from runstate._core.work.job_context import JOB, once_owner
-from runstate._core.work.refusals import quotes_refused_key, refusals_under
 from runstate._core.work.verdicts import classify
 from runstate.config.units import Duration
 from runstate.durable.engine.calls import run_blocking

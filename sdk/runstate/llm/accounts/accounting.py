@@ -18,8 +18,8 @@ from runstate._core.runtime.loop import private_loop, run_async, run_sync, spawn
 from runstate._core.runtime.reporting import report
 from runstate._core.transport.encoding import drop_none
 from runstate._core.values import money
+from runstate._core.work.charges import note_refusal
 from runstate._core.work.job_context import confirm_attempt, raise_if_attempt_ended
-from runstate._core.work.refusals import note_refusal
 from runstate.durable.state.routines import ROUTINE
 from runstate.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoundError, ValidationError

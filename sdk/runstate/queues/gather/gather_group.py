@@ -27,7 +27,7 @@ from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate._core.transport.retrying import Reply
 from runstate._core.waits import deadlocks
-from runstate._core.waits.deadlocks.waits import Wait
+from runstate._core.waits.deadlocks import Wait
 from runstate._core.work.job_context import JobContext, confirm_attempt, job_in, until_attempt_ends
 from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.attempt_end import TARGETS_MAX

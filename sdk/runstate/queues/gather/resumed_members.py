@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
-from runstate._core.values.timestamps import from_rfc3339
 from runstate.errors import NotFoundError
 from runstate.queues.jobs.job import Task
 
@@ -42,8 +41,8 @@ async def retry_times(
 
     def retry_time(member: Task) -> str:
         if member["state"] == "FAILED":  # the cluster reopens only a job that is older than this time
-            after_creation = from_rfc3339(member["createdAt"]) + timedelta(milliseconds=1)
-            return max(from_rfc3339(retried_at), after_creation).isoformat()
+            after_creation = datetime.fromisoformat(member["createdAt"]) + timedelta(milliseconds=1)
+            return max(datetime.fromisoformat(retried_at), after_creation).isoformat()
         is_resumed = member["id"] not in maybe_unneeded or any(
             member["createdAt"] <= at <= member["endedAt"] for at in cancellations
         )

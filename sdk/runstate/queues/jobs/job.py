@@ -26,10 +26,8 @@ from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.values import payloads
 from runstate._core.values.codec import MESSAGE_DATA, PLAIN, Codec
-from runstate._core.values.timestamps import from_rfc3339
 from runstate._core.waits import deadlocks
-from runstate._core.waits.event_stream import AsyncEvents, BlockingEvents, Page
-from runstate._core.waits.long_poll import poll_while
+from runstate._core.waits.long_poll import AsyncEvents, BlockingEvents, Page, poll_while
 from runstate._core.work.context import RunInfo
 from runstate._core.work.job_context import JOB, job_in, until_attempt_ends
 from runstate.config.units import Duration, check_count, parse_duration
@@ -720,8 +718,8 @@ def question_of(row: Row, job: Job[Any]) -> Question:
         job_id=row["taskId"],
         label=row["label"],
         step=row["step"],
-        since=from_rfc3339(row["since"]),
-        until=None if row["until"] is None else from_rfc3339(row["until"]),
+        since=datetime.fromisoformat(row["since"]),
+        until=None if row["until"] is None else datetime.fromisoformat(row["until"]),
         answered_by=row.get("answeredBy"),
     )
     return with_job(question, job)

@@ -18,7 +18,7 @@ from typing import Any
 from runstate._core.session.retry import retry_transient
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
-from runstate._core.waits.event_stream import WAIT_SECONDS, Page, next_page, oldest_page, with_gap_warning
+from runstate._core.waits.long_poll import WAIT_SECONDS, Page, next_page, oldest_page, with_gap_warning
 from runstate.errors import CursorExpiredError
 
 TERMINAL_STATES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"})

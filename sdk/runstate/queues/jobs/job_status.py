@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import Any, Literal
 
 from runstate._core.identity.keys import OMIT_NONE
-from runstate._core.values.timestamps import from_rfc3339
 from runstate.errors import ConfigError
 from runstate.runs.observing.events import RunEvent, last_event
 
@@ -82,7 +81,7 @@ class JobStatus:
 
 
 def job_status(task: Mapping[str, Any]) -> JobStatus:
-    until = from_rfc3339(task["delayedUntil"]) if "delayedUntil" in task else None
+    until = datetime.fromisoformat(task["delayedUntil"]) if "delayedUntil" in task else None
     state = task["state"].lower()
     if state == "pending":
         state = "waiting" if until is None else "delayed"
@@ -114,6 +113,6 @@ def failure_text(task: Mapping[str, Any]) -> str:
 def parse_waits(waits: Mapping[str, Any]) -> WaitsFor:
     return WaitsFor(
         topics=tuple(dict.fromkeys(topic for wait in waits["messages"] for topic in wait["topics"])),
-        until=min((from_rfc3339(wait["until"]) for wait in waits["messages"] if wait["until"]), default=None),
+        until=min((datetime.fromisoformat(wait["until"]) for wait in waits["messages"] if wait["until"]), default=None),
         jobs=len(waits["tasks"]) + sum(group["pending"] for group in waits["groups"]),
     )

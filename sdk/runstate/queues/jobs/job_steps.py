@@ -12,7 +12,6 @@ from typing import Any, Literal
 from runstate._core.identity.keys import OMIT_NONE
 from runstate._core.runtime.reporting import report_once
 from runstate._core.session.session import Space
-from runstate._core.values.timestamps import from_rfc3339
 from runstate.durable.history.content import read_contents
 from runstate.durable.history.rules import HANDLER, Record
 from runstate.durable.history.store import decode_body, read_pages
@@ -174,7 +173,7 @@ def _job_step(row: Mapping[str, Any], content: Mapping[str, Any] | None) -> JobS
         name=row.get("name", ""),
         state="discarded" if row.get("discarded") else row["state"],
         parent=row.get("parent"),
-        at=from_rfc3339(row["at"]),
+        at=datetime.fromisoformat(row["at"]),
         seconds=row["durationMs"] / 1000 if "durationMs" in row else None,
         input_tokens=row.get("inputTokens"),
         output_tokens=row.get("outputTokens"),

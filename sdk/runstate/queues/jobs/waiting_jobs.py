@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from runstate._core.session.session import Space
-from runstate._core.values.timestamps import from_rfc3339
 from runstate.config.units import check_count
 from runstate.errors import ConfigError
 from runstate.queues.jobs.job import Job, JobCodecs, Locate, Task
@@ -100,7 +99,7 @@ def _waiting_job(space: Space, codecs: JobCodecs, task: Task) -> WaitingJob[Any]
         job=Job(space, task["id"], task["mailboxId"], codecs),
         label=task["label"],
         topics=waits.topics,
-        since=from_rfc3339(task["waitsFor"]["messages"][0]["since"]),
+        since=datetime.fromisoformat(task["waitsFor"]["messages"][0]["since"]),
         until=waits.until,
         event=last_event(task),
     )

@@ -23,20 +23,16 @@ from runstate._core.runtime import clock, tracing
 from runstate._core.runtime.loop import private_loop, run_async
 from runstate._core.runtime.reporting import report
 from runstate._core.runtime.signals import AnyOf, Signal, call_in
-from runstate._core.runtime.sync_bridge import resolve_awaitable
-from runstate._core.runtime.threads import ReusedThreads, is_async, start_in_thread
+from runstate._core.runtime.threads import ReusedThreads, is_async, resolve_awaitable, start_in_thread
 from runstate._core.session.background_retry import send_with_retries
 from runstate._core.session.lease import Lease
 from runstate._core.values import payloads
 from runstate._core.work import call_tracking
-from runstate._core.work.charges import Bill
+from runstate._core.work.charges import Bill, refusals_under
 from runstate._core.work.context import RunContext
-from runstate._core.work.delays import RetryLater
-from runstate._core.work.deliveries import LeasedMessage, format_error
-from runstate._core.work.hook_hold import HookHold
+from runstate._core.work.deliveries import HookHold, LeasedMessage, format_error
 from runstate._core.work.job_context import JobContext
-from runstate._core.work.refusals import refusals_under
-from runstate._core.work.verdicts import Verdict, classify, follows_failed_job
+from runstate._core.work.verdicts import RetryLater, Verdict, classify, follows_failed_job
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import run_blocking
 from runstate.durable.engine.held_up import HoldUpWatch

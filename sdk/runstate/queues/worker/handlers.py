@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
 from runstate._core.runtime.shutdown import raised_by_signal
-from runstate._core.runtime.sync_bridge import resolve_awaitable
+from runstate._core.runtime.threads import resolve_awaitable
 from runstate._core.work.job_context import JOB
 
 

@@ -17,7 +17,7 @@ from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.shutdown import Event
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
-from runstate._core.waits.event_stream import (
+from runstate._core.waits.long_poll import (
     WAIT_SECONDS,
     AsyncEvents,
     BlockingEvents,

@@ -13,8 +13,7 @@ from typing import Any
 
 from runstate._core.runtime.checking import is_checking
 from runstate._core.values.codec import EVENT_DATA
-from runstate._core.values.timestamps import from_rfc3339
-from runstate._core.waits.event_stream import WatchedEvent
+from runstate._core.waits.long_poll import WatchedEvent
 from runstate._core.work.job_context import Delivery, job_in
 from runstate.errors import ConfigError, LeaseLostError
 from runstate.runs.run import Run
@@ -53,7 +52,9 @@ def run_event(event: WatchedEvent) -> RunEvent:
     payload, about = event["payload"] or {}, event["aggregate"]
     data = payload if "." in event["type"] else payload["data"]
     job_id = about["id"] if about["type"] == "task" else None
-    return RunEvent(event["eventId"], event["type"], from_rfc3339(event["createdAt"]), data, job_id, event["scopeId"])
+    return RunEvent(
+        event["eventId"], event["type"], datetime.fromisoformat(event["createdAt"]), data, job_id, event["scopeId"]
+    )
 
 
 def last_event(task: Mapping[str, Any]) -> RunEvent | None:
@@ -61,7 +62,12 @@ def last_event(task: Mapping[str, Any]) -> RunEvent | None:
     if (event := task.get("lastEvent")) is None:
         return None
     return RunEvent(
-        event["eventId"], event["type"], from_rfc3339(event["createdAt"]), event["data"], task["id"], event["scopeId"]
+        event["eventId"],
+        event["type"],
+        datetime.fromisoformat(event["createdAt"]),
+        event["data"],
+        task["id"],
+        event["scopeId"],
     )
 
 

@@ -10,8 +10,7 @@ from typing import Any
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.shutdown import Event
 from runstate._core.transport.encoding import drop_none
-from runstate._core.values.timestamps import from_rfc3339
-from runstate._core.waits.event_stream import (
+from runstate._core.waits.long_poll import (
     WAIT_SECONDS,
     AsyncEvents,
     BlockingEvents,
@@ -123,11 +122,11 @@ async def _status(run: Run) -> RunStatus:
     else:
         scope = dict(found["run"])
         workers = [
-            WorkerStatus(worker["holder"], len(worker["keys"]), from_rfc3339(worker["earliestLeaseExpiry"]))
+            WorkerStatus(worker["holder"], len(worker["keys"]), datetime.fromisoformat(worker["earliestLeaseExpiry"]))
             for worker in found["workers"]
         ]
         waiting = _waiting(found)
-    deadline = None if scope["deadline"] is None else from_rfc3339(scope["deadline"])
+    deadline = None if scope["deadline"] is None else datetime.fromisoformat(scope["deadline"])
     state = RunState(info.id, scope["name"] or info.name, _STATES[scope["effective"]], deadline)
     return RunStatus(state, workers, waiting)
 

@@ -12,10 +12,9 @@ from itertools import count
 import pytest
 
 from chaos.harness.waiting import HANG_SECONDS
-from runstate._core.runtime.frames import awaiters, frame_leases
+from runstate._core.runtime import awaiters, frame_leases
 from runstate._core.runtime.loop import run_async, run_sync
-from runstate._core.runtime.sync_bridge import resolve_awaitable, run_coroutine
-from runstate._core.runtime.threads import run_in_thread
+from runstate._core.runtime.threads import resolve_awaitable, run_coroutine, run_in_thread
 
 LEASE = "lease"
 CERTAIN, UNCERTAIN, UNRELATED = True, False, None
@@ -272,7 +271,7 @@ def test_holding_a_lease_for_each_step_of_a_stream_does_not_accumulate():
 
 COLLECTS_DURING_THE_SCAN = """
 import gc, threading
-from runstate._core.runtime.frames import awaiters
+from runstate._core.runtime import awaiters
 
 for allocations in range(1, 30):
     for _ in range(8):  # the scan allocates a frame object for each new thread

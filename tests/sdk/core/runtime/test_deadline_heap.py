@@ -1,6 +1,6 @@
 """Ordering, rescheduling and compaction in the deadline heap."""
 
-from runstate._core.runtime.deadline_heap import STALE_ENTRIES_SLACK, DeadlineHeap
+from runstate._core.session.lease_renewer import STALE_ENTRIES_SLACK, DeadlineHeap
 
 
 def test_earliest_deadline_comes_first_and_put_reschedules() -> None:

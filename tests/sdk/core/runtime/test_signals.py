@@ -13,7 +13,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import StoppedError
 from runstate._core.runtime.shutdown import handle_shutdown_signals
 from runstate._core.runtime.signals import Flag
-from runstate._core.runtime.sync_bridge import run_coroutine
+from runstate._core.runtime.threads import run_coroutine
 
 
 def test_flag_can_be_set_by_a_signal_handler_at_any_line() -> None:

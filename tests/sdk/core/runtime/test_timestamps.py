@@ -5,7 +5,7 @@ from datetime import UTC, date, datetime, timedelta
 import pytest
 
 from runstate import ConfigError
-from runstate._core.values.timestamps import parse_deadline
+from runstate.config.units import parse_deadline
 
 MORNING = datetime(2030, 1, 31, 9, tzinfo=UTC)
 

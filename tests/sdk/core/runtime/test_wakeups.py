@@ -6,8 +6,7 @@ from functools import partial
 
 import pytest
 
-from runstate._core.runtime.loop import private_loop, run_sync
-from runstate._core.runtime.wakeups import DRAIN_MAX, Inbox
+from runstate._core.runtime.loop import DRAIN_MAX, Inbox, private_loop, run_sync
 
 
 def test_callbacks_share_a_wakeup_and_survive_one_that_raises(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,11 +1,10 @@
 """Stretched leases rely on the server's rule for a renewal without a duration."""
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from runstate import Runstate
 from runstate._core.runtime.loop import run_sync
 from runstate._core.session import lease_renewer
-from runstate._core.values.timestamps import from_rfc3339
 from runstate.limits.once import held_keys
 from tests.sdk.support.settings import options
 
@@ -25,9 +24,9 @@ def test_renewal_without_a_duration_keeps_the_last_one(shared_space, monkeypatch
             run_sync(held_keys.acquire(space, {"scopeId": run.id, "key": "k"}, "once", None)).lease,
         ]
         for lease in leases:
-            granted_until = from_rfc3339(lease.expires_at)
+            granted_until = datetime.fromisoformat(lease.expires_at)
             for _ in range(2):
                 run_sync(space.leases.renew(lease))
             assert (lease.guaranteed_seconds, lease.seconds_to_request(stretch=True)) == (120, None)
             run_sync(space.leases.renew(lease))
-            assert from_rfc3339(lease.expires_at) - granted_until >= timedelta(seconds=89)
+            assert datetime.fromisoformat(lease.expires_at) - granted_until >= timedelta(seconds=89)

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from runstate import AsyncRunstate, RunstateError
 from runstate._core.runtime.loop import run_async
-from runstate._core.transport import idempotency
+from runstate._core.transport import writes
 from runstate._core.work import deliveries
 from tests.sdk.core.transport.test_coalescing import serving
 
@@ -67,8 +67,8 @@ def test_an_empty_receive_is_withdrawn_if_an_earlier_attempt_may_still_deliver()
 
 
 def test_a_key_in_doubt_is_dropped_after_the_retention_period(monkeypatch):
-    keys = idempotency.IdempotencyKeys()
+    keys = writes.IdempotencyKeys()
     keys.note_unanswered("old")
-    monkeypatch.setattr(idempotency, "RETENTION_SECONDS", 0)
+    monkeypatch.setattr(writes, "RETENTION_SECONDS", 0)
     keys.note_unanswered("new")
     assert (keys.attempt("old"), keys.attempt("new")) == (1, 2)

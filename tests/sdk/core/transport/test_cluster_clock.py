@@ -5,7 +5,7 @@ from email.utils import formatdate
 import pytest
 
 from runstate._core.runtime import clock
-from runstate._core.transport.cluster_clock import ClusterClock
+from runstate._core.transport.http import ClusterClock
 from tests.sdk.support.fixtures import cases
 
 EPOCH_SECONDS = 1_800_000_000

@@ -12,9 +12,9 @@ from aiohttp import web
 from chaos.harness.ports import HOST
 from runstate import AsyncRunstate, ConflictError, RateLimitError, Runstate, ValidationError
 from runstate._core.runtime.loop import run_async
-from runstate._core.transport.coalescing import Coalescer
 from runstate._core.transport.http import HttpClient, Response
 from runstate._core.transport.retrying import FEATURE_LEVEL
+from runstate._core.transport.writes import Coalescer
 from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import Runstate
-from runstate._core.transport import idempotency
+from runstate._core.transport import writes
 from runstate_api.testing.server import MemoryServer
 from runstate_statemachine.idempotency.state import RESPONSES
 
@@ -61,7 +61,7 @@ def run(work):
 
 @pytest.fixture(autouse=True)
 def _small_batches(monkeypatch):
-    monkeypatch.setattr(idempotency, "BATCH_KEYS", BATCH_KEYS)
+    monkeypatch.setattr(writes, "BATCH_KEYS", BATCH_KEYS)
 
 
 @pytest.mark.slow

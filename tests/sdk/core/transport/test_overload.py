@@ -17,8 +17,8 @@ from runstate._core.runtime.loop import private_loop, run_async
 from runstate._core.session.batch import submit_many
 from runstate._core.session.session import Space
 from runstate._core.transport import retry_plan
-from runstate._core.transport.coalescing import Coalescer
 from runstate._core.transport.http import HttpClient, Response
+from runstate._core.transport.writes import Coalescer
 from runstate.limits import acquire
 from runstate.testing import Server
 from tests.sdk.core.transport.test_coalescing import serving

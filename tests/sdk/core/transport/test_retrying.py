@@ -12,8 +12,7 @@ from runstate import ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
 from runstate._core.runtime.loop import private_loop, run_async, run_sync
 from runstate._core.transport.encoding import drop_none, encode_json, quote_segment
-from runstate._core.transport.http import Response
-from runstate._core.transport.responses import response_error
+from runstate._core.transport.http import Response, response_error
 from runstate._core.transport.retrying import _RetryLoop
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options

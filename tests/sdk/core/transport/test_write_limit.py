@@ -11,14 +11,14 @@ from aiohttp import web
 from runstate import UnavailableError
 from runstate._core.session.background_retry import create_or_undo
 from runstate._core.session.session import Space
-from runstate._core.transport import write_limit
+from runstate._core.transport import writes
 from tests.sdk.core.transport.test_overload import Node, run
 from tests.sdk.support.fixtures import cases
 
 
 @pytest.fixture(autouse=True)
 def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(write_limit, "WRITES_MAX", 1)
+    monkeypatch.setattr(writes, "WRITES_MAX", 1)
 
 
 class SlowNode(Node):
@@ -50,7 +50,7 @@ def post(space: Space, *paths: str) -> asyncio.Future[list[Any]]:
 
 def test_only_new_work_is_limited() -> None:
     for path, kind in cases("writes", "kinds"):
-        assert write_limit.new_work_kind(f"/v1/spaces/s{path}") == kind, path
+        assert writes.new_work_kind(f"/v1/spaces/s{path}") == kind, path
 
 
 def test_each_kind_is_fifo_and_the_kinds_take_turns() -> None:

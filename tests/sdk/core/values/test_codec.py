@@ -27,7 +27,7 @@ from typing_extensions import TypedDict as ModelDict
 
 from runstate import ConfigError, ValidationError
 from runstate._core.identity.keys import work_key
-from runstate._core.values import dropped
+from runstate._core.values import codec
 from runstate._core.values.codec import PLAIN, input_codec, result_codec
 
 T = TypeVar("T")
@@ -451,7 +451,7 @@ NEWER = {"account": "acme", "dry_run": True}
     ids=lambda each: f"{each!r:.30}",
 )
 def test_a_dropped_field_is_reported_once_without_its_value(annotation, data, lacking, caplog, monkeypatch):
-    monkeypatch.setattr(dropped, "_reported", set())
+    monkeypatch.setattr(codec, "_reported", set())
     for _ in range(2):
         codec_for(annotation).decode(data)
     expected = [f"dropped the stored field 'dry_run', which {__name__}.{lacking} lacks"] if lacking else []

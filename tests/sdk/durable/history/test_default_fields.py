@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from runstate import areceive, step
-from runstate._core.values.defaults import without_defaults
+from runstate._core.values.models import without_defaults
 from tests.sdk.durable.history.old_histories import OldHistory
 from tests.sdk.durable.scene import STUCK
 

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from runstate import errors
-from runstate._core.waits.deadlocks.waits import DeadlockTimeoutError
+from runstate._core.waits.deadlocks import DeadlockTimeoutError
 from runstate.durable.history.exceptions import describe, rebuild
 from tests.sdk.support.fixtures import cases
 

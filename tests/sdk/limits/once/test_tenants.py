@@ -11,8 +11,8 @@ import pytest
 
 import runstate
 from runstate import ConfigError, Runstate
+from runstate._core.identity.fingerprints import digest_captured
 from runstate._core.identity.keys import work_key
-from runstate._core.identity.plain_data import digest_captured
 from runstate.durable.history.upcast import Origin
 from tests.sdk.durable.scene import Scene
 from tests.sdk.limits.once.test_once_ignore import RunContext, live

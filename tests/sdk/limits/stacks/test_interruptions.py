@@ -191,8 +191,8 @@ def test_ctrl_c_between_two_decorators_releases_the_inner_ones(monkeypatch):
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_a_recursive_call_is_a_deadlock(kind, monkeypatch):
-    monkeypatch.setattr("runstate._core.waits.deadlocks.waits.CHECK_SECONDS", (0.02, 0.05))
-    monkeypatch.setattr("runstate._core.waits.deadlocks.reports.REPORT_SECONDS", (0.02, 0.05))
+    monkeypatch.setattr("runstate._core.waits.deadlocks.CHECK_SECONDS", (0.02, 0.05))
+    monkeypatch.setattr("runstate._core.waits.deadlocks.REPORT_SECONDS", (0.02, 0.05))
     with world(("limit", "slots", "budget"), kind) as w:
         w.body = w.function
         with pytest.raises(runstate.DeadlockError):

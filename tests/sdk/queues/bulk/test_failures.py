@@ -11,7 +11,7 @@ from chaos.harness.cluster import Space
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import AsyncRunstate, Delivery, MailboxRef, Runstate, RunstateError, TaskTicket
 from runstate._core.session import lease_renewer
-from runstate._core.transport import idempotency
+from runstate._core.transport import writes
 from runstate._core.transport.http import NoResponse
 from runstate._core.work import deliveries
 from tests.sdk.queues.bulk.conftest import Operation, Traffic
@@ -250,7 +250,7 @@ def test_a_stuck_completion_does_not_hold_up_the_others(shared_space: Space, nam
 def test_the_keys_of_bulk_requests_are_acknowledged(
     client: Runstate, name: str, traffic: Traffic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(idempotency, "BATCH_KEYS", 1)
+    monkeypatch.setattr(writes, "BATCH_KEYS", 1)
     queue = client.queue(name, concurrency=4, lease="10m")(lambda number: number)
     with serving(client):
         assert queue.gather(range(12)) == list(range(12))

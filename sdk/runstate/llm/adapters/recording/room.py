@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from runstate._core.runtime.signals import Flag
-from runstate._core.runtime.sync_bridge import in_a_loop
+from runstate._core.runtime.threads import in_a_loop
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.history.rules import Record
 from runstate.durable.state.routines import Execution

@@ -1,18 +1,4 @@
-"""Combine concurrent writes into one batch request, in which each has its own outcome.
-
-The first caller yields for one iteration of the event loop, which takes microseconds, and sends the writes that arrived
-meanwhile together with its own. A write that stays alone is sent as an ordinary request.
-
-Only one attempt is shared. If the batch request fails, each write gets the error that it would have got alone, and
-retries with its own idempotency key and deadline. Cancelling one write does not affect the others.
-
-A retry is sent individually, so that calls fail independently. If `LONE_RETRIES_MAX` are in flight, further ones share
-batches again, because hundreds of new connections would make a slow node slower.
-
-Writes that an overloaded node has shed wake up on a common time grid, so that their retries share batches too.
-
-A write whose path a proxy could rewrite is sent in a batch even if it is alone; see `paths`.
-"""
+"""What only a write needs, in the order in which it meets them: an idempotency key, a slot, and a shared batch."""
 
 from __future__ import annotations
 
@@ -20,13 +6,34 @@ import asyncio
 import copy
 import json
 import math
+import re
+import secrets
+import time
+from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from multidict import CIMultiDict
 
+from runstate._core.runtime import clock
+from runstate._core.transport.encoding import may_be_rewritten
 from runstate._core.transport.http import SHED_CODE, HttpClient, NoResponse, NotSent, Response
-from runstate._core.transport.paths import may_be_rewritten
+
+BATCH_KEYS = 256
+# Copies of a process restored from one VM snapshot share the session and the counter. The random suffix keeps them from
+# getting each other's responses, and they have separate sessions again after this much wall time.
+SESSION_SECONDS = 60.0
+RETENTION_SECONDS = 900.0  # how long the cluster remembers a key
+
+WRITES_MAX = 512
+# Not listed: whatever renews or ends work, a worker's polls, cached lookups, and bulk requests, which are sequential.
+_NEW_WORK = re.compile(
+    r"/v1/spaces/[^/]+/(?:"
+    r"(barriers|calls/begin|claims|events|holds|once/acquire|once/forget|schedules|scopes|task-groups|tasks|timers)"
+    r"|(barriers/by-name|runs|timers/by-name)/[^/]+"
+    r"|[^/]+/(?!by-name/)[^/]+/(acquire|arrive|consume|join|join-task|messages|requeue|reserve|retry|tasks|wait|wake)"
+    r")"
+)
 
 GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
 GROUP_BYTES_MAX = 130_000  # a node that is short of memory still accepts a request of 128 KiB
@@ -36,38 +43,139 @@ WAKE_GRID_SECONDS = 0.1
 _SPACES = "/v1/spaces/"
 
 
-class _GroupKey(NamedTuple):
-    """What the writes of one batch have in common."""
+class IdempotencyKeys:
+    """Generates the keys of one transport, and numbers their attempts. Use it only on the private loop.
 
-    url: str
-    space: str
-    within_seconds: float
-    queue_ms: str
-    attempt: str
+    A key is `SESSION:NUMBER:RANDOM`. The cluster replaces an acknowledged response with one bit, enough to reject a
+    delayed copy of the request. Acknowledging only saves memory: an unacknowledged response expires after 15 minutes.
 
-
-class _Group:
-    """The writes of one batch, each with a future for its response. A result of None means "send it individually"."""
+    An attempt without a response may still reach the cluster. The next attempt has a higher number, so if the cluster
+    rejects that one, it rejects the earlier ones too. A rejected first attempt makes the cluster store nothing.
+    """
 
     def __init__(self) -> None:
-        self.members: list[tuple[bytes, asyncio.Future[Response | None]]] = []
-        self.size = 0
-        self.task: asyncio.Task[None] | None = None
+        self._session = ""
+        self._session_began = 0.0
+        self._number = 0
+        self._finished: list[str] = []
+        self._in_doubt: OrderedDict[str, tuple[int, float]] = OrderedDict()  # the next attempt, and the last use
 
-    def join(self, operation: bytes) -> asyncio.Future[Response | None]:
-        future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
-        self.members.append((operation, future))
-        self.size += len(operation)
-        return future
+    def new(self) -> str:
+        """Return a key that no other request has."""
+        now = time.time()
+        if not self._session or abs(now - self._session_began) > SESSION_SECONDS:
+            self._session, self._session_began, self._number = secrets.token_hex(10), now, 0
+        self._number += 1
+        return f"{self._session}:{self._number}:{secrets.token_hex(4)}"
 
-    def cancel_if_abandoned(self) -> None:
-        """Cancel the request once all members are cancelled, so that the server sees the disconnect."""
-        if self.task is not None and all(future.cancelled() for _, future in self.members):
-            self.task.cancel()
+    def attempt(self, key: str) -> int:
+        """Return the number of the key's next attempt. Above 1, an earlier attempt may still be applied."""
+        if key not in self._in_doubt:
+            return 1
+        number, _ = self._in_doubt[key]
+        self._remember(key, number)
+        return number
+
+    def note_unanswered(self, key: str) -> None:
+        """Record that an attempt with this key was sent, and that its outcome is unknown."""
+        self._remember(key, self.attempt(key) + 1)
+
+    def _remember(self, key: str, number: int) -> None:
+        now = clock.monotonic()
+        self._in_doubt[key] = number, now
+        self._in_doubt.move_to_end(key)
+        while next(iter(self._in_doubt.values()))[1] < now - RETENTION_SECONDS:
+            self._in_doubt.popitem(last=False)
+
+    def finish(self, key: str) -> list[str]:
+        """Record that a key will not be sent again. Return a full batch to acknowledge, or an empty list."""
+        self._finished.append(key)
+        if len(self._finished) < BATCH_KEYS:
+            return []
+        batch, self._finished = self._finished, []
+        return batch
+
+
+# ---------------------------------------------------------------------- the limit on new writes
+
+
+def new_work_kind(path: str) -> str | None:
+    """Return the kind of work that a write to this path starts, or None if the write is not limited."""
+    match = _NEW_WORK.fullmatch(path)
+    return None if match is None else match[1] or match[2] or match[3]
+
+
+class WriteLimit:
+    """Limits a client's new writes in flight, so that one producer cannot overload a node. Private loop only.
+
+    Writes of one kind wait in FIFO order. The kinds take turns, so a backlog of jobs does not stall the client's other
+    calls. A write keeps its slot during the transport's retries, but not while it waits for other work, as in a long
+    poll or after `BACKLOG_FULL`. That work may need a slot itself.
+
+    The queue needs no timer. Every write in flight ends within its timeout, also in an outage or when the client is
+    closed, and passes its slot on.
+    """
+
+    def __init__(self) -> None:
+        self._in_flight = 0
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # by kind, in the order of their turns
+        self._served_at = self._failed_at = -math.inf
+
+    async def acquire(self, kind: str) -> float:
+        """Wait for a slot. Return the seconds at the end of the wait in which writes failed and none was served."""
+        if self._in_flight < WRITES_MAX:
+            self._in_flight += 1
+            return 0.0
+        loop = asyncio.get_running_loop()
+        began, turn = loop.time(), loop.create_future()
+        self._waiting.setdefault(kind, deque()).append(turn)
+        try:
+            await turn
+        except asyncio.CancelledError:
+            if not turn.cancelled():
+                self.release()
+            raise
+        return max(self._failed_at - max(began, self._served_at), 0.0)
+
+    def record(self, *, served: bool) -> None:
+        """Record the outcome of a write. A rejection counts as served, unless its cause is an outage or overload."""
+        if served:
+            self._served_at = asyncio.get_running_loop().time()
+        else:
+            self._failed_at = asyncio.get_running_loop().time()
+
+    def release(self) -> None:
+        """Pass a slot to the next write, or free it."""
+        while self._waiting:
+            kind = next(iter(self._waiting))
+            turns = self._waiting.pop(kind)
+            turn = turns.popleft()
+            if turns:
+                self._waiting[kind] = turns
+            if not turn.cancelled():
+                turn.set_result(None)
+                return
+        self._in_flight -= 1
+
+
+# ---------------------------------------------------------------------- coalescing
 
 
 class Coalescer:
-    """Groups the concurrent writes of one client. Use it only on the private loop."""
+    """Combines a client's concurrent writes into one batch, in which each has its own outcome. Private loop only.
+
+    The first caller yields for one iteration of the event loop, which takes microseconds, and sends the writes that
+    arrived meanwhile together with its own. Batches keep forming under load, because callers that get their responses
+    together send their next requests together. A write that stays alone is sent as an ordinary request, unless a proxy
+    could rewrite its path.
+
+    Only one attempt is shared. If the batch request fails, each write gets the error that it would have got alone, and
+    retries with its own idempotency key and deadline. Cancelling one write does not affect the others.
+
+    A retry is sent individually, so that calls fail independently. If `LONE_RETRIES_MAX` are in flight, further ones
+    share batches again, because hundreds of new connections would make a slow node slower. Writes that an overloaded
+    node has shed wake up on a common time grid, so that their retries share batches too.
+    """
 
     def __init__(self, http: HttpClient, headers: Mapping[str, str]) -> None:
         """`headers` are sent with each batch request, together with its writes' attempt number and queue time."""
@@ -204,6 +312,36 @@ class Coalescer:
             return [None] * count  # the whole batch was rejected, so nothing was applied
         # After a 400, the server may accept the write individually.
         return [None if member.status == 400 else member for member in _members(batch, count)]
+
+
+class _GroupKey(NamedTuple):
+    """What the writes of one batch have in common."""
+
+    url: str
+    space: str
+    within_seconds: float
+    queue_ms: str
+    attempt: str
+
+
+class _Group:
+    """The writes of one batch, each with a future for its response. A result of None means "send it individually"."""
+
+    def __init__(self) -> None:
+        self.members: list[tuple[bytes, asyncio.Future[Response | None]]] = []
+        self.size = 0
+        self.task: asyncio.Task[None] | None = None
+
+    def join(self, operation: bytes) -> asyncio.Future[Response | None]:
+        future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
+        self.members.append((operation, future))
+        self.size += len(operation)
+        return future
+
+    def cancel_if_abandoned(self) -> None:
+        """Cancel the request once all members are cancelled, so that the server sees the disconnect."""
+        if self.task is not None and all(future.cancelled() for _, future in self.members):
+            self.task.cancel()
 
 
 def _group_key(url: str, space: str, within_seconds: float, headers: Mapping[str, str]) -> _GroupKey:

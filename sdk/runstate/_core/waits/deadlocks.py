@@ -1,4 +1,9 @@
-"""Report the waits that block a lease to the cluster, for as long as there are any. For the private loop only."""
+"""Detect work that waits on itself, and fail one of its waits with a DeadlockError. For the private loop only.
+
+Code that holds a lease runs in `with FrameLease(lease)`, and each wait on the private loop in `with waiting(...)`. A
+wait that lasts a second looks for the leases whose holders wait for it (`awaiters`), and reports them to the cluster,
+which finds the cycles. Shorter waits and waits that block no lease send nothing.
+"""
 
 from __future__ import annotations
 
@@ -7,38 +12,130 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from itertools import islice
-from typing import Any, NamedTuple, Protocol
+from itertools import count, islice
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+from runstate._core.runtime import awaiters, frame_leases
 from runstate._core.runtime.loop import private_loop
 from runstate._core.runtime.reporting import report
 from runstate._core.session.lease import Lease
 from runstate._core.session.session import Space, all_sessions
 from runstate._core.transport.encoding import drop_none
-from runstate.errors import ConfigError, DeadlockError, RunstateError
+from runstate.errors import ConfigError, DeadlockError, RunstateError, TimeoutError
+
+CHECK_SECONDS = (1.0, 5.0)  # delay before the first search for blocked leases, and the longest between searches
+SUSPECT_SECONDS = 30.0  # age at which a wait also reports the leases that it may block
+
+_ids = count(1)
 
 REPORT_SECONDS = (1.0, 5.0)  # initial and longest delay between reports; the cluster keeps one for 15 s
 SPACING_SECONDS = 0.2  # the shortest delay, when waits begin and end
 WAITS_MAX = 32  # per report. In a deadlock the other waits end, so that the oldest ones are those that matter.
 TIMEOUT_MS_MAX = 10**12
 
-logger = logging.getLogger("runstate")
-
 Observer = Callable[[frozenset[str]], object]
 
+logger = logging.getLogger("runstate")
 
-class Wait(Protocol):
-    """See `waits.Wait`."""
 
-    id: int
-    target: Mapping[str, Any]
-    seconds: float
-    deadline: float
+class DeadlockTimeoutError(DeadlockError, TimeoutError):
+    """A deadlock of a wait that has a timeout. The timeout would have ended the wait, so its handlers apply too."""
 
-    def blocked_leases(self) -> dict[Lease, bool]: ...
 
-    def fail(self, message: str, details: Mapping[str, Any]) -> None: ...
+@contextmanager
+def waiting(space: Space, target: Mapping[str, Any], seconds: float = math.inf) -> Iterator[Wait | None]:
+    """Mark a block as a wait. In a deadlock, the block is cancelled and raises DeadlockError.
+
+    Args:
+        space: The space of the target.
+        target: What the block waits for, as fields of a reported wait: `taskId`; `groupId` and optionally `minEnded`;
+            `permitId`, `units` and optionally `key`; `scopeId` and `claimKey`; or `scopeId` and `onceKey`.
+        seconds: The timeout of the wait. If it is finite, the DeadlockError is also a TimeoutError.
+    """
+    caller = frame_leases.CALLER.get()
+    if caller is None:
+        yield None
+        return
+    wait = Wait(space, target, seconds, caller)
+    try:
+        yield wait
+    except asyncio.CancelledError:
+        if wait.error is None:
+            raise
+        raise wait.error from None
+    finally:
+        wait.close()
+
+
+class Wait:
+    """A wait in progress.
+
+    Attributes:
+        id: Identifies the wait in this process.
+        deadline: The loop time of its timeout, or infinity.
+        error: The error that ends it, once it has been chosen to break a cycle.
+    """
+
+    def __init__(self, space: Space, target: Mapping[str, Any], seconds: float, caller: frame_leases.Caller) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._task = asyncio.current_task()
+        self._caller = caller
+        self._started = self._loop.time()
+        self._inherited = frame_leases.inherited_leases()
+        self._reporters: set[_Reporter] = set()
+        self._timer = self._loop.call_later(CHECK_SECONDS[0], self._check)
+        self._cancellations = 0
+        self.id = next(_ids)
+        self.space = space
+        self.target = target
+        self.seconds = seconds
+        self.deadline = self._started + seconds
+        self.error: DeadlockError | None = None
+
+    @property
+    def age_seconds(self) -> float:
+        return self._loop.time() - self._started
+
+    def is_cleared(self, lease: Lease) -> bool:
+        """Return whether the cluster has found no cycle through a lease since this wait began to block it."""
+        return lease not in self.blocked_leases() or (lease in _reporters and _reporters[lease].is_cleared(self))
+
+    def blocked_leases(self) -> dict[Lease, bool]:
+        """Return the leases to report now, each with whether its holder certainly waits for this wait."""
+        found = awaiters.blocked_leases(self._caller)
+        if self.age_seconds >= SUSPECT_SECONDS:
+            found = {lease: False for lease in self._inherited if frame_leases.is_held(lease)} | found
+        else:
+            found = {lease: True for lease, certain in found.items() if certain}
+        return {lease: certain for lease, certain in found.items() if not (lease.ended or lease.is_lost)}
+
+    def _check(self) -> None:
+        shortest, longest = CHECK_SECONDS
+        self._timer = self._loop.call_later(min(max(self.age_seconds, shortest), longest), self._check)
+        for lease, certain in self.blocked_leases().items():
+            if (reporter := _reporter_for(lease, self.space)) is not None:
+                self._reporters.add(reporter)
+                reporter.add(self, certain=certain)
+
+    def fail(self, message: str, details: Mapping[str, Any]) -> None:
+        """End the wait with a DeadlockError."""
+        assert self._task is not None
+        kind = DeadlockError if math.isinf(self.seconds) else DeadlockTimeoutError
+        self.error = kind(message, status=409, details=details)
+        self._cancellations += self._task.cancel()
+
+    def close(self) -> None:
+        """Withdraw the wait from all reports."""
+        self._timer.cancel()
+        for reporter in self._reporters:
+            reporter.remove(self)
+        for _ in range(self._cancellations):
+            assert self._task is not None  # only a task is cancelled
+            self._task.uncancel()
+
+
+# ---------------------------------------------------------------------- reports to the cluster
 
 
 class _GroupKey(NamedTuple):
@@ -49,7 +146,7 @@ class _GroupKey(NamedTuple):
     target: tuple[tuple[str, Any], ...]
 
 
-_reporters: dict[Lease, Reporter] = {}
+_reporters: dict[Lease, _Reporter] = {}
 _observers: dict[Lease, Observer] = {}
 
 
@@ -66,7 +163,7 @@ def observing(lease: Lease, observer: Observer) -> Iterator[None]:
         del _observers[lease]
 
 
-def reporter_for(lease: Lease, space: Space) -> Reporter | None:
+def _reporter_for(lease: Lease, space: Space) -> _Reporter | None:
     """Return the lease's reporter, starting it if necessary. Returns None if the lease belongs to another space."""
     try:
         if lease.space_id != space.id or not _same_cluster(lease, space):
@@ -74,14 +171,9 @@ def reporter_for(lease: Lease, space: Space) -> Reporter | None:
     except ConfigError:  # `configure` has removed the settings during the wait
         return None
     if lease not in _reporters:
-        _reporters[lease] = Reporter(lease, space.pin())
+        _reporters[lease] = _Reporter(lease, space.pin())
         private_loop().spawn_daemon(_reporters[lease].run())
     return _reporters[lease]
-
-
-def is_cleared(lease: Lease, wait: Wait) -> bool:
-    """Return whether the cluster knows of a wait that blocks a lease, and suspects no deadlock."""
-    return lease in _reporters and _reporters[lease].is_cleared(wait)
 
 
 def _same_cluster(lease: Lease, space: Space) -> bool:
@@ -97,7 +189,7 @@ def _same_cluster(lease: Lease, space: Space) -> bool:
     return False
 
 
-class Reporter:
+class _Reporter:
     """Reports the waits that block one lease, and fails the one that the cluster chooses."""
 
     def __init__(self, lease: Lease, space: Space) -> None:

@@ -1,12 +1,12 @@
-"""Find the leases whose holders wait for a caller, by following who waits for whom in this process.
+"""Follow who waits for whom in this process, to find deadlocks and to warn of code that a pause or a replay breaks.
 
-The search starts at the caller's task or thread, and follows futures and threads to the code that waits for them. A
-link is *certain* if only a cancellation or an exception could end that wait earlier. A timeout, or a wait for the first
-of several futures, makes it and all later links uncertain.
+`blocked_leases` starts at the caller's task or thread, and follows futures and threads to the code that waits for them.
+A link is *certain* if only a cancellation or an exception could end that wait earlier. A timeout, or a wait for the
+first of several futures, makes it and all later links uncertain. The search runs on the private loop. That is safe,
+because a certain waiter cannot move while the caller is blocked. `leaves` follows the links in the other direction.
 
-Python has no public API for this before 3.14, so the search reads private attributes of `asyncio` and
-`concurrent.futures`. Anything that it does not recognize ends the search, which can miss a deadlock but never invents
-one. It runs on the private loop. That is safe, because a certain waiter cannot move while the caller is blocked.
+Python has no public API for this before 3.14, so both read private attributes of `asyncio` and `concurrent.futures`.
+Anything that they do not recognize ends the search, which can miss a deadlock or a warning but never invents one.
 """
 
 from __future__ import annotations
@@ -16,9 +16,12 @@ import concurrent.futures
 import functools
 import gc
 import inspect
+import math
 import sys
+import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from concurrent.futures import FIRST_COMPLETED
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import dropwhile, islice
@@ -26,12 +29,16 @@ from types import FrameType
 from typing import Any
 
 from runstate._core.identity.definitions import closure
-from runstate._core.runtime import clock
-from runstate._core.runtime.frames import frame_leases
+from runstate._core.runtime import clock, frame_leases
 
 SCAN_SECONDS = 0.2  # how long a scan of all threads is reused
 BLOCKING_CALL_DEPTH = 4  # the most frames between a blocking call of the standard library and its lock
 _TIMEOUT_TYPES = ("Timeout", "CancelScope")  # of asyncio, async-timeout and AnyIO
+
+UNKNOWN_INTERNALS = (AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
+_ASYNC_PACKAGES = ("asyncio", "anyio", "contextlib")
+_SYNCHRONIZING = ("asyncio.locks", "asyncio.queues")
 
 
 @dataclass(frozen=True)
@@ -77,12 +84,12 @@ def blocked_leases(caller: frame_leases.Caller) -> dict[Any, bool]:
 
 def _task_leases(task: asyncio.Task[Any]) -> tuple[list[tuple[Any, bool]], bool]:
     """Return a task's leases, each with whether its block waits without a timeout, and whether the whole task does."""
-    chain = list(coroutines(task.get_coro()))
+    chain = list(_coroutines(task.get_coro()))
     found: list[tuple[Any, bool]] = []
     unlimited = True
     for index, (coroutine, frame) in reversed(list(enumerate(chain))):
-        if is_in(frame, "asyncio.tasks", "wait_for"):
-            own = index > 0 and module_of(chain[index - 1][1]).startswith("runstate.")  # reported with the wait
+        if _is_in(frame, "asyncio.tasks", "wait_for"):
+            own = index > 0 and _module_of(chain[index - 1][1]).startswith("runstate.")  # reported with the wait
             unlimited = unlimited and (own or frame.f_locals["timeout"] is None)
             continue
         leases, inside = frame_leases.leases_of(frame), _blocks_inside_timeout(coroutine, frame)
@@ -91,7 +98,7 @@ def _task_leases(task: asyncio.Task[Any]) -> tuple[list[tuple[Any, bool]], bool]
     return found, unlimited
 
 
-def coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
+def _coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
     """Iterate over a suspended coroutine and those that it awaits, with their frames."""
     while awaitable is not None:
         if type(awaitable).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
@@ -105,7 +112,7 @@ def coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
             return
 
 
-def frame_values(coroutine: Any) -> Iterator[tuple[Any, Any]]:
+def _frame_values(coroutine: Any) -> Iterator[tuple[Any, Any]]:
     """Iterate over the values of a suspended frame, each with the timeout that it belongs to, or None.
 
     The value stack has the exit method of each open `with` block, outermost first. From Python 3.14, it has the
@@ -121,7 +128,7 @@ def frame_values(coroutine: Any) -> Iterator[tuple[Any, Any]]:
 def _blocks_inside_timeout(coroutine: Any, frame: FrameType) -> int | None:
     """Return how many of the SDK's `with` blocks a frame has opened inside its innermost timeout, or None."""
     count = None
-    for value, timeout in frame_values(coroutine):
+    for value, timeout in _frame_values(coroutine):
         if timeout is not None:
             count = 0
         elif count is not None and (inspect.ismethod(value) or inspect.isfunction(value)):
@@ -172,17 +179,17 @@ def _woken_by(callback: Any, future: Any) -> Link:
 def _stack_frames(stack: _Stack) -> list[FrameType]:
     frames = frame_leases.stack(None if stack.thread is None else sys._current_frames().get(stack.thread))
     if stack.runs_loop:
-        return list(dropwhile(lambda frame: not is_in(frame, "asyncio.base_events", "run_until_complete"), frames))
+        return list(dropwhile(lambda frame: not _is_in(frame, "asyncio.base_events", "run_until_complete"), frames))
     return list(frames)
 
 
 def _completed_by(frame: FrameType) -> Iterator[Any]:
     """Iterate over the futures and threads that end only after a frame returns."""
-    if is_in(frame, "concurrent.futures.thread", "run") and hasattr(frame.f_locals["self"], "future"):
+    if _is_in(frame, "concurrent.futures.thread", "run") and hasattr(frame.f_locals["self"], "future"):
         yield frame.f_locals["self"].future
-    elif is_in(frame, "threading", "_bootstrap_inner"):
+    elif _is_in(frame, "threading", "_bootstrap_inner"):
         yield frame.f_locals["self"]
-    elif is_in(frame, "runstate._core.runtime.threads", "run"):
+    elif _is_in(frame, "runstate._core.runtime.threads", "run"):
         yield closure(frame.f_locals["settle"])["outcome"]
 
 
@@ -201,18 +208,106 @@ def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Link]]:
 
 def _awaited_by(frame: FrameType) -> list[tuple[Any, bool]]:
     """Return the futures or thread that a blocking call waits for, each with whether it needs that one to end."""
-    if is_in(frame, "threading", "join") or is_in(frame, "concurrent.futures._base", "result", "exception"):
+    if _is_in(frame, "threading", "join") or _is_in(frame, "concurrent.futures._base", "result", "exception"):
         return [(frame.f_locals["self"], True)] if frame.f_locals["self"] is not None else []
-    if is_in(frame, "concurrent.futures._base", "wait", "as_completed"):
+    if _is_in(frame, "concurrent.futures._base", "wait", "as_completed"):
         pending = [future for future in list(frame.f_locals["fs"]) if not future.done()]
         first = frame.f_locals.get("return_when", concurrent.futures.FIRST_COMPLETED)
         return [(future, first != concurrent.futures.FIRST_COMPLETED or len(pending) == 1) for future in pending]
     return []
 
 
-def module_of(frame: FrameType) -> str:
+# ---------------------------------------------------------------------- what a task or thread waits for
+
+
+def leaves(task: asyncio.Task[Any], *, is_timed: bool = False) -> Iterator[tuple[asyncio.Task[Any], bool]]:
+    """Yield the tasks that a task waits for in the end, each with whether the program limits that wait by a timer."""
+    chain = _own_chain(task)
+    is_timed = is_timed or any(_has_timer(*each) for each in chain)
+    joined = [] if is_in_sdk(task) else [each for each in _joined_by(task) if not each.done()]
+    for each in joined:
+        yield from leaves(each, is_timed=is_timed)
+    if not joined:
+        yield task, is_timed
+
+
+def is_in_sdk(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task is suspended in a call of the SDK."""
+    packages = (_package(frame) for _, frame in reversed(list(_coroutines(task.get_coro()))))
+    return next((each for each in packages if each not in _ASYNC_PACKAGES), None) == "runstate"
+
+
+def find_plain_work(task: asyncio.Task[Any]) -> FrameType | None:
+    """Return the outermost frame of a task that waits for a timer or I/O, and not for the SDK or other tasks."""
+    frames = [frame for _, frame in _own_chain(task) if _package(frame) != "runstate"]
+    if not frames or getattr(task, "_fut_waiter", None) is None or is_in_sdk(task) or _joined_by(task):
+        return None
+    # Another branch may hold the lock or fill the queue. The sockets of httpx also wait for an event.
+    if _module_of(frames[-1]) in _SYNCHRONIZING and not any(_package(each).startswith("httpcore") for each in frames):
+        return None
+    return frames[0]
+
+
+def takes_results_as_they_come(thread: threading.Thread) -> bool:
+    """Return whether a thread is blocked until the first of several others has a result."""
+    top = sys._current_frames().get(thread.ident or 0)
+    return any(
+        _is_in(frame, "queue", "get")
+        or _is_in(frame, "concurrent.futures._base", "as_completed")
+        or (_is_in(frame, "concurrent.futures._base", "wait") and frame.f_locals.get("return_when") == FIRST_COMPLETED)
+        for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH)
+    )
+
+
+def _package(frame: FrameType) -> str:
+    return _module_of(frame).partition(".")[0]
+
+
+def _own_chain(task: asyncio.Task[Any]) -> list[tuple[Any, FrameType]]:
+    """Return a task's coroutines and their frames, without those of the SDK's call in which it is suspended."""
+    chain = list(_coroutines(task.get_coro()))
+    if is_in_sdk(task):
+        while chain and _package(chain[-1][1]) in ("runstate", *_ASYNC_PACKAGES):
+            inner = chain.pop()
+            if _is_in(inner[1], "asyncio.tasks", "wait_for") and chain and _package(chain[-1][1]) != "runstate":
+                return [*chain, inner]  # it awaits the call in the same task
+    return chain
+
+
+def _joined_by(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
+    awaited = [getattr(task, "_fut_waiter", None)]
+    for _, frame in _coroutines(task.get_coro()):
+        names = frame.f_locals if _package(frame) in _ASYNC_PACKAGES else {}
+        if _is_in(frame, "asyncio.tasks", "wait_for", "_wait"):
+            awaited += [names.get("fut"), *names.get("fs", ())]
+        elif frame.f_code.co_name in ("__aexit__", "_aexit"):  # of a task group
+            awaited += getattr(names.get("self"), "_tasks", ())
+    return [each for each in _tasks_in(awaited) if each is not task]
+
+
+def _tasks_in(futures: Iterable[Any]) -> Iterator[asyncio.Task[Any]]:
+    for future in futures:
+        if isinstance(future, asyncio.Task):
+            yield future
+        elif asyncio.isfuture(future):
+            yield from _tasks_in(getattr(future, "_children", ()))  # of `asyncio.gather`
+
+
+def _has_timer(coroutine: Any, frame: FrameType) -> bool:
+    if _is_in(frame, "asyncio.tasks", "wait_for", "_wait"):
+        return frame.f_locals["timeout"] is not None
+    timeouts = (timeout for _, timeout in _frame_values(coroutine) if timeout is not None)
+    return any(map(_has_deadline, timeouts))
+
+
+def _has_deadline(timeout: Any) -> bool:
+    deadline = timeout.when() if hasattr(timeout, "when") else getattr(timeout, "deadline", None)
+    return deadline is not None and deadline < math.inf
+
+
+def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def is_in(frame: FrameType, module: str, *functions: str) -> bool:
-    return frame.f_code.co_name in functions and module_of(frame) == module
+def _is_in(frame: FrameType, module: str, *functions: str) -> bool:
+    return frame.f_code.co_name in functions and _module_of(frame) == module

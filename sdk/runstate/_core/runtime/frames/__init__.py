@@ -1,1 +1,0 @@
-"""Read stack frames and tasks, to learn who holds a lease and who waits for whom."""
