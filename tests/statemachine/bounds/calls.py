@@ -169,7 +169,7 @@ def _variants(service, made, key):
             {"search": "no such label"},
         ],
         "scopes.create": [{"parent_id": service.root, "key": f"new-{key}"}],
-        "scopes.cancel scopes.complete": [root, run],
+        "scopes.cancel scopes.complete scopes.activity": [root, run],
         "scopes.list": [{}, {"tag": "customer=none"}, {"parent_id": service.root, "effective": "EXPIRED"}],
         "purges.create": [{"older_than_seconds": 0}],
         "purges.restore-key": [root | {"key_digest": "4b" * 16, "state": "COMPLETED", "until": "2999-01-01T00:00:00Z"}],

@@ -30,6 +30,7 @@ BOUNDS = {
     "diagnostics.queue_stats": "LANES_MAX",
     "diagnostics.storage": "COMPARED_MAX",
     "diagnostics.awaited": "EXAMINED_MAX READS_MAX",
+    "diagnostics.tasks.activity": "EXAMINED_MAX",
     "diagnostics.tasks.cost": "READS_MAX",
     "diagnostics.tasks.queries": "MERGED_RUNS_MAX",
     "diagnostics.tasks.questions": "EXAMINED_MAX MERGED_HISTORIES_MAX READS_MAX",

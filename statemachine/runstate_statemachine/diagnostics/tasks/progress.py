@@ -67,7 +67,7 @@ class TreeProgress(Progress, frozen=True, kw_only=True):
 
 def of_tree(view: View, task: Message) -> TreeProgress:
     """Describe a task and, unless it has ended, those below it."""
-    examined = islice(_descendants(view, task), SUB_AGENTS_MAX if _is_unfinished(view, task) else 0)
+    examined = islice(descendants(view, task), SUB_AGENTS_MAX if _is_unfinished(view, task) else 0)
     shown = [one for one in examined if not one.unstreamed and _is_unfinished(view, one)]
     return TreeProgress(**_fields(view, task), sub_agents=[Progress(**_fields(view, one)) for one in shown])
 
@@ -101,7 +101,8 @@ def _cause_of(view: View, task: Message) -> Cause:
     return "error"
 
 
-def _descendants(view: View, task: Message) -> Iterator[Message]:
+def descendants(view: View, task: Message) -> Iterator[Message]:
+    """Yield the unfinished tasks below a task, level by level."""
     parents = deque([task])
     while parents:
         family_id = parents.popleft().family_id
@@ -129,10 +130,11 @@ def _state_fields(view: View, queue: Queue, task: Message) -> dict[str, Any]:
     needed = dispatch.bucket_requirements(queue, bucket_key(task))
     if state != DELAYED and any(queue_resources.shortages(view, *needed)):
         return {"state": "limited"}
-    return {"state": "queued", "has_worker": state == DELAYED or _has_worker(view, queue, task)}
+    return {"state": "queued", "has_worker": state == DELAYED or has_worker(view, queue, task)}
 
 
-def _has_worker(view: View, queue: Queue, task: Message) -> bool:
+def has_worker(view: View, queue: Queue, task: Message) -> bool:
+    """Return whether a worker that can take a ready task serves its queue."""
     if task.declined_by:
         return view.read_now_ms - ready_since_ms(view, task) < PICKUP_MS
     if not task.history_format and longest_running(view, queue) is not None:

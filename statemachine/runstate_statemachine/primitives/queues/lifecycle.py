@@ -231,7 +231,14 @@ def catch_up(context: Context, message: Message) -> Message:
 
 
 def finish(
-    context: Context, message: Message, state: str, reason: str, *, keep_input: bool = False, **changes: Any
+    context: Context,
+    message: Message,
+    state: str,
+    reason: str,
+    *,
+    keep_input: bool = False,
+    runs_hook: bool = True,
+    **changes: Any,
 ) -> Message:
     """Move a message to a final state. This is the only function that does so."""
     assert message.state in UNSETTLED or message.state == DEAD, message
@@ -273,7 +280,7 @@ def finish(
             runs.note_result(context, ended.scope_id)
         if ended.history_id is not UNSET and state == SUCCEEDED:
             histories.succeed(context, ended.history_id, message.payload)
-        if state != SUCCEEDED or ended.hook_for is not UNSET:
+        if (state != SUCCEEDED and runs_hook) or ended.hook_for is not UNSET:
             for observe in FAILURE_OBSERVERS:
                 observe(context, message, ended)
         for name in TASK_ENDED_ORDER:

@@ -15,6 +15,7 @@ from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.queues import backlog, builds, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.records import (
+    CANCELLED,
     CANCELLED_BY_CALLER,
     GROUP_FINALIZED,
     UNSETTLED,
@@ -63,6 +64,7 @@ class CancelTask(Request, frozen=True):
     reason: Text | None = None
     discard_input: bool = False
     by_group: bool = False
+    if_unstarted: bool = False
 
 
 class WakeTask(Request, frozen=True):
@@ -206,7 +208,7 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
     audit=Audit.JOB,
     errors=(NOT_FOUND,),
     events=task_submission.ENDED_EVENTS,
-    later_fields={"discard_input": 3, "by_group": 4},
+    later_fields={"discard_input": 3, "by_group": 4, "if_unstarted": 9},
 )
 def cancel(context: Context, request: CancelTask) -> TaskView:
     """Cancel a task immediately, even if it is running.
@@ -216,6 +218,8 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
 
     `byGroup` is for a caller that has decided its group. It affects only a task in a group's run or a `resent` one, and
     acts like the finalization of the group: a running task can still be completed, and the task can be reopened.
+
+    With `ifUnstarted`, only a task that was never delivered is cancelled. It keeps its input, and no failure hook runs.
     """
     if request.reason in RESERVED_REASONS:
         raise ApiError(
@@ -223,7 +227,11 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
             f"reason: {request.reason!r} is reserved for cancellations by the cluster; use another reason",
         )
     task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
-    if task.state in UNSETTLED and request.by_group:
+    if request.if_unstarted:
+        if task.state in UNSETTLED and task.lease is None:
+            reason = request.reason or CANCELLED_BY_CALLER
+            task = lifecycle.finish(context, task, CANCELLED, reason, keep_input=True, runs_hook=False)
+    elif task.state in UNSETTLED and request.by_group:
         if retries.serves_group(context, task):
             task = lifecycle.cancel_for_group(context, task)
     elif task.state in UNSETTLED:

@@ -46,6 +46,7 @@ _FIELD_LEVELS = {
     "origin_id": 4,
     "parent_id": 6,
     "keyed_by": 9,
+    "is_row": 9,
 }
 
 _KEY_REMEDIES = {
@@ -102,12 +103,15 @@ class NewRunTask(NewTask, frozen=True, kw_only=True):
     TTL or none. With it, send a random `submissionId`, so that a retry of the request cannot run the task again.
 
     `inputHash` is any hash of the input. If the key's task has another one, the submission is a conflict.
+
+    `isRow` marks a row of a batch. It takes no TTL from its queue, and its input can be its key even in an agent.
     """
 
     subscriber_id: Key | None = None
     ttl_ms: TtlMs | None = None
     submission_id: Id | None = None
     input_hash: Id | None = None
+    is_row: bool = False
 
 
 JSON_NAMES = dict(zip(NewRunTask.__struct_fields__, NewRunTask.__struct_encode_fields__, strict=True))
@@ -127,14 +131,15 @@ def with_job_options[T: NewTask](queue: Queue, new: T) -> T:
     if new.keyed_by is None or stored is UNSET:
         return new
     problem = None
-    if new.keyed_by not in (stored.keyed_by, "CALLER"):
+    is_row = isinstance(new, NewRunTask) and new.is_row
+    if new.keyed_by not in (stored.keyed_by, "CALLER") and (stored.keyed_by == "CALLER" or not is_row):
         problem = _KEY_REMEDIES[stored.keyed_by]
     elif stored.partitioned and new.partition is None:
         problem = "put each job in a partition; pass their `partition` function"
     if problem is not None:
         text = f"this producer defines queue {queue.name!r} differently from its workers, which {problem}"
         raise ApiError(CONFLICT, text, reason="options_differ")
-    if isinstance(new, NewRunTask) and new.ttl_ms is None:
+    if isinstance(new, NewRunTask) and new.ttl_ms is None and not is_row:
         new = replace(new, ttl_ms=stored.ttl_ms)
     return replace(new, per_partition=new.per_partition or stored.per_partition)
 

@@ -16,6 +16,7 @@ OTHER_PARENT = f"00-{'a3' * 16}-{'67' * 8}-00"
 NOT_OPTIONS = {
     *("task_key", "input", "deadline", "requirements", "work_limit", "priority", "retried_at", "origin_id"),
     *("delay_seconds", "delay_ms", "keep_position", "subscriber_id", "submission_id", "parent_id", "keyed_by"),
+    "is_row",
 }
 
 
