@@ -18,7 +18,7 @@ from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import HOLDS_BUDGET_PREFIX, Worker
 from runstate import BudgetExceededError
 from runstate._core.runtime.loop import run_async
-from runstate.limits.billing.holds import Hold, acquire_hold
+from runstate.limits.holds import Hold, acquire_hold
 
 QUOTA, POOL = "provider:tokens", "provider:concurrency"
 TOKENS, ESTIMATE, WINDOW_SECONDS = 80, 6, 4

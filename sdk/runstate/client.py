@@ -24,13 +24,13 @@ from runstate.config.units import Duration
 from runstate.errors import ConfigError
 from runstate.handles.clients import BlockingHandles
 from runstate.handles.scopes import key_and_tags
-from runstate.limits.billing.budget import BudgetVerbs
+from runstate.limits.budget import BudgetVerbs
 from runstate.limits.capacity import CapacityVerbs
 from runstate.limits.once.decorator import OnceFunction, once
 from runstate.limits.setup import SetupVerbs
 from runstate.queues.decorators import QueueVerbs
+from runstate.runs.events import WatchVerbs
 from runstate.runs.implicit_steps import current_facts
-from runstate.runs.observing.watching import WatchVerbs
 from runstate.runs.owners import UseBlock
 from runstate.runs.run import GENERATED_KEY, Run
 from runstate.runs.timing import TimingVerbs

@@ -194,7 +194,7 @@ def python_classes() -> dict[str, type]:
     modules = [
         module
         for name, module in sys.modules.items()
-        if name.startswith(("runstate.handles.", "runstate.runs.observing."))
+        if name.startswith(("runstate.handles.", "runstate.runs.events", "runstate.runs.status"))
     ]
     classes = {name: kind for module in modules for name, kind in vars(module).items() if name.endswith("API")}
     classes |= {name: getattr(runstate, name) for name in runstate.__all__}

@@ -38,8 +38,8 @@ from runstate._core.values import money
 from runstate.config.units import Amount, Moment, check_count, to_rfc3339
 from runstate.errors import ConfigError, NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
-from runstate.limits.billing import budgets
-from runstate.limits.billing.settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
+from runstate.limits import reservations
+from runstate.limits.budget_settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
 from runstate.runs import spending
 
 KeyOrder = Literal["key", "spent"]
@@ -468,13 +468,15 @@ class BudgetRef:
         by = drop_none(settleBy=to_rfc3339(settle_by, "settle_by"))
 
         async def reserve(budget: Resource) -> _ReserveResult:
-            return budget, await budgets.reserve(self._space, budget, self.scope_id, money.parse(amount, "amount"), by)
+            return budget, await reservations.reserve(
+                self._space, budget, self.scope_id, money.parse(amount, "amount"), by
+            )
 
         return await with_named(self._space, "budgets", self.name, reserve)
 
     def _void_abandoned(self, reserved: _ReserveResult) -> None:
         budget, response = reserved
-        private_loop().spawn(budgets.void(self._space, budget, response["reservationId"]))
+        private_loop().spawn(reservations.void(self._space, budget, response["reservationId"]))
 
     async def _status(self, key: Key = OMITTED) -> BudgetStatus:
         space, text = self._space, parse_key(key)

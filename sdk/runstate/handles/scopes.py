@@ -32,8 +32,8 @@ from runstate.handles.quotas import AllowanceRef, BlockingAllowanceRef
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 from runstate.handles.timers import BlockingTimersAPI, TimersAPI
 from runstate.runs.named_runs import join_run
-from runstate.runs.observing.diagnostics import ScopeStatus
 from runstate.runs.purges import purge_ended, purge_run
+from runstate.runs.status import ScopeStatus
 
 TAGS_MAX = 8
 TAG_CHARACTERS = 128

@@ -16,10 +16,10 @@ from runstate._core.transport.encoding import drop_none
 from runstate.config.units import Amount, Per
 from runstate.errors import ConfigError
 from runstate.limits.billing.budget_settings import parse_budget
-from runstate.limits.capacity.limit import quota_settings
 from runstate.limits.capacity.quotas import Mode
-from runstate.limits.capacity.slots import pool_settings
+from runstate.limits.limit import quota_settings
 from runstate.limits.requirements import JobRequirements
+from runstate.limits.slots import pool_settings
 from runstate.runs.run import Verbs
 
 REQUIREMENTS = ("slots", "limit", "budget")

@@ -18,7 +18,7 @@ from runstate.handles.scopes import ScopeHandle
 from runstate.limits.once import held_keys
 from runstate.mcp.agents import Agent, Held, Result, Runs, check_text
 from runstate.mcp.settings import check_name
-from runstate.runs.observing.diagnostics import DiagnosticsAPI
+from runstate.runs.status import DiagnosticsAPI
 
 PREFIX = "mcp:"
 # Agents decide for themselves when to give up. A release is recorded as a failure, so that the next agent sees it.

@@ -11,7 +11,7 @@ from runstate.mcp.agents import Agent, Result, Runs
 from runstate.mcp.locks import describe_key
 from runstate.mcp.results import PREFIX
 from runstate.mcp.settings import check_name
-from runstate.runs.observing.diagnostics import DiagnosticsAPI
+from runstate.runs.status import DiagnosticsAPI
 
 
 async def take(agent: Agent, runs: Runs, name: str, units: int, wait_seconds: float) -> Result:

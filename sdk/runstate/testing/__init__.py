@@ -48,7 +48,7 @@ from runstate.durable.fake_routine import EmittedEvent, FakeJob
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
 from runstate.testing.fake_failure import failure
-from runstate.testing.fake_job import job
+from runstate.testing.fakes import job
 
 __all__ = ["EmittedEvent", "FakeJob", "Server", "failure", "job", "server"]
 

@@ -11,7 +11,7 @@ import pytest
 from chaos.harness.waiting import eventually
 from runstate import NotFoundError, Runstate
 from runstate._core.runtime.loop import run_sync
-from runstate.runs.observing.diagnostics import fetch_run_details
+from runstate.runs.status import fetch_run_details
 from runstate.testing import Server
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from runstate._core.transport.encoding import drop_none
 from runstate.config.units import Amount
 from runstate.errors import ConfigError
-from runstate.limits.billing.settings import BudgetPer, budget_settings
+from runstate.limits.budget_settings import BudgetPer, budget_settings
 
 OPTIONS = ("limit", "per", "by", "warn_at", "currency", "scale")
 

@@ -1,7 +1,7 @@
 """Verbs for shared capacity: `limit` and `take` use a quota (rate), and `slots` uses a pool (concurrency)."""
 
-from runstate.limits.capacity.limit import LimitVerbs
-from runstate.limits.capacity.slots import SlotsVerbs
+from runstate.limits.limit import LimitVerbs
+from runstate.limits.slots import SlotsVerbs
 
 
 class CapacityVerbs(LimitVerbs, SlotsVerbs):

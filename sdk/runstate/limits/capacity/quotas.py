@@ -21,7 +21,7 @@ from runstate._core.transport.encoding import drop_none
 from runstate._core.waits.long_poll import poll_while
 from runstate._core.work.job_context import waiter_fields
 from runstate.errors import TimeoutError, ValidationError
-from runstate.limits.billing.holds import Hold, acquire_hold
+from runstate.limits.holds import Hold, acquire_hold
 
 UNITS_MAX = 2**53 - 1  # in one request
 WAITER_TTL_SECONDS = (5, 3600)  # minimum and maximum

@@ -23,7 +23,7 @@ from runstate._core.work.job_context import confirm_attempt, raise_if_attempt_en
 from runstate.durable.state.routines import ROUTINE
 from runstate.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoundError, ValidationError
-from runstate.limits.billing.holds import Hold, acquire_hold
+from runstate.limits.holds import Hold, acquire_hold
 from runstate.llm.accounts import pauses
 from runstate.llm.accounts.bypass import BypassCheck
 from runstate.llm.accounts.limits import Limit, Limits

@@ -10,8 +10,8 @@ from runstate._core.session.session import Space
 from runstate._core.values import money
 from runstate._core.work.call_tracking import CallTracker
 from runstate._core.work.charges import Bill
-from runstate.limits.billing.budgets import Budget, Charge, expiry_fields, reserve
 from runstate.limits.requirements import JobRequirements
+from runstate.limits.reservations import Budget, Charge, expiry_fields, reserve
 from runstate.queues.jobs.job import Address
 
 

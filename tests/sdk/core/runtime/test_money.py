@@ -7,7 +7,7 @@ import pytest
 
 from runstate import ConfigError
 from runstate._core.values import money
-from runstate.limits.billing.settings import budget_settings
+from runstate.limits.budget_settings import budget_settings
 from tests.sdk.support.fixtures import cases
 
 

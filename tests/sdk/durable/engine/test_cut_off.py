@@ -79,7 +79,7 @@ def test_a_wait_lets_an_event_be_emitted(scene, agents, monkeypatch):
         await scene.client.aemit("progress")
         await scene.job.asend("done", True)
 
-    monkeypatch.setattr("runstate.runs.observing.watching.emit", slow_emit)
+    monkeypatch.setattr("runstate.runs.events.emit", slow_emit)
     assert scene.run(lambda: asyncio.gather(delegate(), runstate.areceive("done"))) == [None, True]
 
 

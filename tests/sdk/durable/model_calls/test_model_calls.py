@@ -19,7 +19,7 @@ from runstate._core.identity.keys import canonical_json
 from runstate._core.transport.http import HttpClient
 from runstate.durable.history import store
 from runstate.durable.history.upcast import Origin
-from runstate.limits.billing import holds
+from runstate.limits import holds
 from runstate.llm import Meter
 from runstate.llm.adapters.recording import room
 from runstate.llm.formats import items

@@ -8,7 +8,7 @@ from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventuall
 from runstate import Runstate, TimeoutError, UnavailableError
 from runstate._core.runtime.loop import private_loop, run_async, run_sync
 from runstate.limits import acquire
-from runstate.limits.billing.holds import acquire_hold
+from runstate.limits.holds import acquire_hold
 from tests.sdk.limits.capacity.support import held, money, taken
 from tests.sdk.limits.capacity.support import rs as rs
 from tests.sdk.support.proxy import Proxy

@@ -12,7 +12,7 @@ import runstate
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate._core.runtime.loop import private_loop, run_sync
 from runstate._core.session.session import Space
-from runstate.limits.billing import holds
+from runstate.limits import holds
 from runstate.testing import Server, server
 
 FOUR = ("once", "limit", "slots", "budget")

@@ -25,12 +25,12 @@ from runstate.durable.fake_routine import fake_routine
 from runstate.durable.state.routines import keeping_busy
 from runstate.errors import AuthError
 from runstate.runs.implicit_steps import unless_recorded
-from runstate.runs.observing.diagnostics import RunDetails, fetch_run_details
 from runstate.runs.observing.event_log import BlockingEventsAPI, join_types
 from runstate.runs.observing.events import RunEvent, emit, event_fields, run_event
 from runstate.runs.owners import check_run
 from runstate.runs.placement import home_of
 from runstate.runs.run import Run, Verbs
+from runstate.runs.status import RunDetails, fetch_run_details
 
 _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}
 

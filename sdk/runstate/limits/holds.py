@@ -23,7 +23,7 @@ from runstate._core.work.endings import send_end
 from runstate._core.work.job_context import outage_grace, waiter_fields
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 from runstate.limits.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
-from runstate.limits.billing.budgets import Budget, Charge, transient_field
+from runstate.limits.reservations import Budget, Charge, transient_field
 
 LEASE_SECONDS: int | None = None  # no option chooses one, so holds have the default and can be stretched
 POSTPONE_SECONDS = 0.05  # how long a settlement waits for a request that may never come

@@ -21,13 +21,13 @@ from runstate._core.work.job_context import raise_if_attempt_ended
 from runstate.config.units import Amount, Duration, parse_duration
 from runstate.errors import BudgetExceededError, ConfigError, ConflictError
 from runstate.limits.billing.budget_settings import declared_budget_settings
-from runstate.limits.billing.budgets import Charge, expiry_fields, reserve
-from runstate.limits.billing.holds import HeldCharge, Hold, acquire_hold, hold_stage, record_hold, short_name
-from runstate.limits.billing.settings import BudgetPer
+from runstate.limits.budget_settings import BudgetPer
 from runstate.limits.calls.blocks import BlockVerb, PerCall
 from runstate.limits.calls.hooks import BillingHooks, CallHooks, StackableHooks
 from runstate.limits.calls.stacks import Layer
 from runstate.limits.calls.wrapper import F, check_callable, wrap_function
+from runstate.limits.holds import HeldCharge, Hold, acquire_hold, hold_stage, record_hold, short_name
+from runstate.limits.reservations import Charge, expiry_fields, reserve
 from runstate.runs.owners import check_budgets, check_run
 from runstate.runs.run import Run, Verbs
 from runstate.runs.spending import note_declared

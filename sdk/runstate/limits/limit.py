@@ -24,13 +24,13 @@ from runstate._core.work.context import RunContext
 from runstate.config.units import Duration, Per, check_count, parse_per
 from runstate.durable.state.routines import keeping_busy
 from runstate.errors import ConfigError
-from runstate.limits.billing.holds import hold_stage, record_hold
 from runstate.limits.calls.blocks import BlockVerb, PerCall
 from runstate.limits.calls.hooks import BillingHooks, CallHooks, StackableHooks
 from runstate.limits.calls.stacks import Layer
 from runstate.limits.calls.wrapper import F, wrap_function
 from runstate.limits.capacity.arguments import CallKey, Units, timeout_ms
 from runstate.limits.capacity.quotas import HeldUnits, Mode, estimate_requirements, hold_units, wait_and_take
+from runstate.limits.holds import hold_stage, record_hold
 from runstate.runs.run import Run, Verbs
 
 Cost = Callable[[Any], int] | Literal["reported"]
