@@ -25,9 +25,10 @@ from runstate.errors import ConfigError
 from runstate.handles.clients import BlockingHandles
 from runstate.handles.scopes import key_and_tags
 from runstate.limits.budget import BudgetVerbs
-from runstate.limits.capacity import CapacityVerbs
+from runstate.limits.limit import LimitVerbs
 from runstate.limits.once.decorator import OnceFunction, once
 from runstate.limits.setup import SetupVerbs
+from runstate.limits.slots import SlotsVerbs
 from runstate.queues.decorators import QueueVerbs
 from runstate.runs.events import WatchVerbs
 from runstate.runs.implicit_steps import current_facts
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
 
 
 class Runstate(
-    WatchVerbs, QuestionVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles
+    WatchVerbs, QuestionVerbs, QueueVerbs, LimitVerbs, SlotsVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles
 ):
     """A client with the decorators and the synchronous handles.
 

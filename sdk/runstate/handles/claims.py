@@ -26,11 +26,12 @@ from runstate.limits.acquire import (
     Acquisition,
     AsyncLease,
     BlockingLease,
+    DefaultTimeout,
     Identity,
     acquire,
+    is_overdue,
     release_in_background,
 )
-from runstate.limits.overdue_leases import DefaultTimeout, is_overdue
 
 TIMEOUT_MS = DefaultTimeout(30_000)
 

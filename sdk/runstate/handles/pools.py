@@ -20,11 +20,11 @@ from runstate._core.resources.lookup import OMITTED, Key, ResourceRef
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.runtime.threads import invoke, is_async, resolve_awaitable, run_coroutine
 from runstate._core.session.session import Space
+from runstate._core.transport.encoding import quote_segment
 from runstate._core.work.lease_guard import ContextStack
 from runstate.errors import ConflictError
-from runstate.limits.acquire import Acquisition, AsyncLease, BlockingLease, release_in_background
-from runstate.limits.capacity.pools import PoolSettings, PoolStatus, acquire_slots, ensure_pool, pool_status
-from runstate.limits.overdue_leases import DefaultTimeout
+from runstate.limits.acquire import Acquisition, AsyncLease, BlockingLease, DefaultTimeout, release_in_background
+from runstate.limits.slots import PoolSettings, PoolStatus, acquire_slots, pool_status
 
 TIMEOUT_MS = DefaultTimeout(60_000)
 
@@ -56,6 +56,11 @@ class BlockingAcquired(TypedDict):
 
     kind: Literal["acquired"]
     lease: BlockingPoolLease
+
+
+async def _ensure(space: Space, name: str, capacity: int) -> PoolSettings:
+    reply = await space.request("PUT", f"/permits/by-name/{quote_segment(name)}", {"units": capacity})
+    return cast(PoolSettings, reply.body)
 
 
 async def _update(space: Space, name: str, capacity: int) -> PoolSettings:
@@ -94,7 +99,7 @@ class PoolsAPI:
             ConflictError: The pool exists with a different capacity.
             AuthError: The pool does not exist, and the API key lacks the `resource_config` permission.
         """
-        return await run_call(ensure_pool(self._space, name, capacity))
+        return await run_call(_ensure(self._space, name, capacity))
 
     async def update(self, name: str, *, capacity: int) -> PoolSettings:
         """Change the number of slots for all workers at once, and return the pool's settings.

@@ -21,7 +21,7 @@ from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
-from runstate.limits.capacity.quotas import Consumption, Mode, take_now, wait_and_take
+from runstate.limits.limit import Consumption, Mode, take_now, wait_and_take
 
 TIMEOUT_MS = 30_000
 

@@ -15,6 +15,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
@@ -23,7 +24,8 @@ from runstate._core.runtime import clock
 from runstate._core.runtime.frame_leases import FrameLease
 from runstate._core.runtime.loop import private_loop, run_async, run_sync
 from runstate._core.session.background_retry import end_in_time, send_with_retries
-from runstate._core.session.lease import Lease, LeaseState
+from runstate._core.session.lease import STRETCHED_SECONDS, Lease, LeaseState
+from runstate._core.session.lease_renewer import RENEW_SHARE, SLOW_SECONDS
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate._core.waits import deadlocks
@@ -40,7 +42,6 @@ from runstate.errors import (
     TimeoutError,
     UnavailableError,
 )
-from runstate.limits.overdue_leases import EXTENSION_MS, DefaultTimeout
 
 WAIT_SECONDS_MAX = 30.0  # the server's limit on a long poll
 WAITER_TTL_SECONDS_MAX = 86_400  # how long a waiter can keep its position across long polls
@@ -48,19 +49,25 @@ STILL_WAITING = 202  # HTTP status: the long poll timed out, and the waiter keep
 BUSY_SECONDS = 1.0  # default delay before retrying after CONCURRENCY_LIMITED
 EARLY_SECONDS = 0.5  # a long poll that returns this much too early was cut short by its node
 OVERTIME_SECONDS = 2.0  # grace period after the timeout, for a retry in flight through another node
+EXTENSION_MS = 10_000  # how long a waiter that outlasts a `DefaultTimeout` waits before it looks again
 ARRIVAL_SECONDS = 0.1
 RETRY_TIMEOUT_SECONDS = 2.0
 REJOIN_SECONDS = 0.5
 LEAVE_SECONDS = 3.0  # how long the victim of a deadlock waits for its waiter to be removed
-ORPHAN_CHECK_SECONDS = (
-    0.1,
-    1.5,
-)  # delays before checking for an orphan; a waiter outlives its client by 1 s
+ORPHAN_CHECK_SECONDS = (0.1, 1.5)  # delays before checking for an orphan; a waiter outlives its client by 1 s
 REJECTIONS = ("INSUFFICIENT_BUDGET", "NOT_FOUND", "VALIDATION_FAILED")  # codes after which a request holds nothing
 
 Identity = tuple[str, int]
 
 logger = logging.getLogger("runstate")
+
+
+class DefaultTimeout(int):
+    """A timeout in milliseconds that the program has not chosen.
+
+    The default timeouts suit a lease of 30 seconds. A stretched one blocks its resource for up to two minutes, so a
+    waiter outlasts this timeout while a dead holder has such a lease.
+    """
 
 
 @dataclass(frozen=True)
@@ -189,6 +196,14 @@ async def _waits_on(request: AcquireRequest, timeout_ms: float) -> bool:
     return False
 
 
+def is_overdue(holder: Mapping[str, Any], now: float) -> bool:
+    """Return whether a claim or grant has a stretched lease that has missed its renewal."""
+    if holder.get("leaseSeconds") != STRETCHED_SECONDS:
+        return False
+    left_seconds = datetime.fromisoformat(holder["leaseExpiresAt"]).timestamp() - now
+    return left_seconds < STRETCHED_SECONDS * (1 - RENEW_SHARE) - SLOW_SECONDS
+
+
 def _pause(error: RunstateError, early_seconds: float) -> float:
     """Return the delay before a retry. `early_seconds` is how much of the long poll remained when it returned."""
     if error.code == "CONCURRENCY_LIMITED":
@@ -237,40 +252,6 @@ async def _acquire_once(
             return acquisition
 
 
-def _needs_cleanup(request: AcquireRequest, error: BaseException) -> bool:
-    """Return whether a request that ended with this error may have left a grant or a waiter."""
-    if not isinstance(error, RunstateError):
-        return True
-    if request.withdraw_path is None:
-        return isinstance(error, UnavailableError) and error.outcome_unknown
-    # Any other error can follow a long poll that kept its position. Withdrawing is always safe.
-    return not (isinstance(error, AuthError) or (error.status and error.code in (request.busy_code, *REJECTIONS)))
-
-
-async def _clean_up(
-    space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, granted: Acquisition | None
-) -> None:
-    if (path := request.withdraw_path) is not None:
-        await send_with_retries(
-            lambda: space.request("POST", path, {"idempotencyKey": idempotency_key}),
-            f"failed to withdraw the request for {request.label}, so anything that it acquired will expire",
-        )
-    elif granted is not None:
-        await send_with_retries(
-            lambda: _send_release(granted, None), f"failed to release {request.label}, so its lease will expire"
-        )
-    else:
-        await _release_orphan(space, request, body, idempotency_key)
-
-
-async def _send_acquire(
-    space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
-) -> Acquisition:
-    acquisition = await _request_grant(space, request, body, idempotency_key, **options)
-    await space.leases.begin_after_wait(acquisition.lease)
-    return acquisition
-
-
 async def _request_grant(
     space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
 ) -> Acquisition:
@@ -309,6 +290,32 @@ def record_grant(
     return Acquisition(space, lease, path, response)
 
 
+def _needs_cleanup(request: AcquireRequest, error: BaseException) -> bool:
+    """Return whether a request that ended with this error may have left a grant or a waiter."""
+    if not isinstance(error, RunstateError):
+        return True
+    if request.withdraw_path is None:
+        return isinstance(error, UnavailableError) and error.outcome_unknown
+    # Any other error can follow a long poll that kept its position. Withdrawing is always safe.
+    return not (isinstance(error, AuthError) or (error.status and error.code in (request.busy_code, *REJECTIONS)))
+
+
+async def _clean_up(
+    space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, granted: Acquisition | None
+) -> None:
+    if (path := request.withdraw_path) is not None:
+        await send_with_retries(
+            lambda: space.request("POST", path, {"idempotencyKey": idempotency_key}),
+            f"failed to withdraw the request for {request.label}, so anything that it acquired will expire",
+        )
+    elif granted is not None:
+        await send_with_retries(
+            lambda: _send_release(granted, None), f"failed to release {request.label}, so its lease will expire"
+        )
+    else:
+        await _release_orphan(space, request, body, idempotency_key)
+
+
 async def _release_orphan(space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str) -> None:
     """Release whatever was granted to a request whose response the caller never saw."""
     assert request.list_holders is not None
@@ -338,6 +345,14 @@ async def _release_orphan(space: Space, request: AcquireRequest, body: Mapping[s
                 return
 
 
+async def _send_acquire(
+    space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
+) -> Acquisition:
+    acquisition = await _request_grant(space, request, body, idempotency_key, **options)
+    await space.leases.begin_after_wait(acquisition.lease)
+    return acquisition
+
+
 async def release(acquisition: Acquisition, observation: Any = None) -> None:
     """Release a resource. If the cluster is unavailable, raise UnavailableError and retry in the background."""
     try:
@@ -351,6 +366,11 @@ async def release_quietly(acquisition: Acquisition, observation: Any = None) -> 
     """Release a resource after its work is done. Failures are retried in the background or logged, not raised."""
     failure = f"failed to release {acquisition.lease.label}, so its lease will expire"
     await end_in_time(partial(send_with_retries, partial(_release, acquisition, observation), failure))
+
+
+def release_in_background(acquisition: Acquisition) -> None:
+    """Release a resource whose caller has gone. Call this on the private loop."""
+    private_loop().spawn(release_quietly(acquisition))
 
 
 async def _release(acquisition: Acquisition, observation: Any) -> None:
@@ -384,11 +404,6 @@ async def _send_release(acquisition: Acquisition, observation: Any) -> None:
             await space.request("POST", path, body)
     except LeaseLostError:
         logger.debug("%s was lost before it was released", acquisition.lease.label)
-
-
-def release_in_background(acquisition: Acquisition) -> None:
-    """Release a resource whose caller has gone. Call this on the private loop."""
-    private_loop().spawn(release_quietly(acquisition))
 
 
 async def _abandon(acquisition: Acquisition) -> None:

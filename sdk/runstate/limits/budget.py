@@ -20,8 +20,7 @@ from runstate._core.work.context import RunContext
 from runstate._core.work.job_context import raise_if_attempt_ended
 from runstate.config.units import Amount, Duration, parse_duration
 from runstate.errors import BudgetExceededError, ConfigError, ConflictError
-from runstate.limits.billing.budget_settings import declared_budget_settings
-from runstate.limits.budget_settings import BudgetPer
+from runstate.limits.budget_settings import BudgetPer, declared_budget_settings
 from runstate.limits.calls.blocks import BlockVerb, PerCall
 from runstate.limits.calls.hooks import BillingHooks, CallHooks, StackableHooks
 from runstate.limits.calls.stacks import Layer
@@ -65,6 +64,89 @@ class BudgetContext(RunContext):
             ConfigError: The amount is invalid, or the block has ended.
         """
         self._bill.report(amount)
+
+
+class BudgetVerbs(Verbs):
+    """Mixin that adds `budget` to `Runstate`."""
+
+    @overload
+    def budget(self, name: str, fn: F, *, reserve: Reserve, **options: Unpack[_BudgetOptions]) -> F: ...
+
+    @overload
+    def budget(self, name: str, fn: None = None, *, reserve: Reserve, **options: Unpack[_BudgetOptions]) -> Budget: ...
+
+    def budget(
+        self,
+        name: str,
+        fn: Callable[..., Any] | None = None,
+        *,
+        reserve: Reserve,
+        cost: Callable[[Any], Amount] | None = None,
+        limit: Amount | None = None,
+        per: BudgetPer | None = None,
+        by: str | None = None,
+        warn_at: Amount | None = None,
+        currency: str | None = None,
+        scale: int | None = None,
+        timeout: Duration | None = None,
+        on_expiry: OnExpiry | None = None,
+    ) -> Any:
+        """Reserve money from a shared budget before each call or block, and charge its cost afterwards.
+
+        Amounts are in major units, such as dollars. Pass them as `float`, `str` or `Decimal`. They are exact to 12
+        decimal places.
+
+        A cost below the reservation releases the difference. A higher cost is charged in full, even above the limit. A
+        call that is cancelled while running, or whose process dies, is charged its reservation. A call that raises is
+        charged what it passed to `report_cost`.
+
+        A generator, or a stream that the function returns, is charged when it ends. If it is closed early, it is
+        charged its reservation. As a context manager (`with` or `async with`), `budget` yields a `BudgetContext`.
+
+        Args:
+            name: The budget's name. All runs in the space share the budget.
+            fn: The function to wrap, synchronous or async. Omit it to get a decorator or context manager.
+            reserve: The amount to reserve for each call, or a function that computes it from the call's arguments.
+                Must be greater than 0.
+            cost: Computes the actual cost from the function's result, or from the list of a stream's items. By default,
+                a call costs what it passed to `report_cost`, or else `reserve`. A block cannot use it.
+            limit: The spending limit. Creates the budget if it does not exist. If omitted, the budget must exist.
+            per: `"day"`, `"week"` or `"month"` resets the spending at the start of each, in UTC, and `"never"` does
+                not. `"run"` instead keeps a separate total for each request: the nearest run that has a key and that
+                no job has created, or else the top-level run. Requires `limit`.
+            by: The name of a tag, such as `"customer"`. Each of its values has a separate total, and the call's run
+                must have the tag. Requires `limit`.
+            warn_at: The amount of spending, at most `limit`, that emits the event `budget.soft-limit-reached` in the
+                run whose charge reaches it. 0 means none. Requires `limit`.
+            currency: A three-letter code. Defaults to `"USD"`. Requires `limit`.
+            scale: The number of decimal places of the limit, from 0 to 9. Defaults to 2. Requires `limit`.
+            timeout: How long a call waits for money that other calls have only reserved, in seconds or as a string such
+                as `"5m"`. By default, it does not wait.
+            on_expiry: What happens to the reservation if this process dies. By default, it is charged when the lease of
+                the call's job expires, or else after an hour. `"charge"` charges it within 30 seconds, and `"release"`
+                charges nothing.
+
+        Raises:
+            ConfigError: An argument is invalid. Also raised by a call if `cost` fails.
+            BudgetExceededError: At call time, the budget does not cover `reserve`. With `timeout`, only spending
+                counts for this, not reservations. The function does not run. `details` has the budget's `name`, and
+                the `key` of the total under `per="run"` or `by`.
+            ValidationError: At call time, the run lacks the tag that `by` names.
+            TimeoutError: At call time, the money stayed reserved by other calls for `timeout`.
+            ConflictError: At call time, the budget exists and never had these settings. See `setup` to change it.
+            NotFoundError: At call time, the budget does not exist and `limit` was omitted.
+
+        Example:
+            @runstate.budget("llm", reserve=0.40, cost=lambda response: response.usd, limit=50)
+            def ask(question: str) -> Response: ...
+
+            with runstate.budget("llm", reserve=0.40) as call:
+                call.report_cost(0.31)
+        """
+        check_name(name, "budget")
+        settings = declared_budget_settings(limit, currency, scale, per, by, warn_at)
+        budget = Budget(self._run, name, settings, reserve, cost, timeout, on_expiry)
+        return budget if fn is None else budget(fn)
 
 
 class Budget(BlockVerb[BudgetContext]):
@@ -212,86 +294,3 @@ class _BlockHooks(_BudgetHooks):
         self.context = BudgetContext(
             outer.run, outer.signal, outer.attempt, outer.key, outer.job_id, _bill=self.bills[0]
         )
-
-
-class BudgetVerbs(Verbs):
-    """Mixin that adds `budget` to `Runstate`."""
-
-    @overload
-    def budget(self, name: str, fn: F, *, reserve: Reserve, **options: Unpack[_BudgetOptions]) -> F: ...
-
-    @overload
-    def budget(self, name: str, fn: None = None, *, reserve: Reserve, **options: Unpack[_BudgetOptions]) -> Budget: ...
-
-    def budget(
-        self,
-        name: str,
-        fn: Callable[..., Any] | None = None,
-        *,
-        reserve: Reserve,
-        cost: Callable[[Any], Amount] | None = None,
-        limit: Amount | None = None,
-        per: BudgetPer | None = None,
-        by: str | None = None,
-        warn_at: Amount | None = None,
-        currency: str | None = None,
-        scale: int | None = None,
-        timeout: Duration | None = None,
-        on_expiry: OnExpiry | None = None,
-    ) -> Any:
-        """Reserve money from a shared budget before each call or block, and charge its cost afterwards.
-
-        Amounts are in major units, such as dollars. Pass them as `float`, `str` or `Decimal`. They are exact to 12
-        decimal places.
-
-        A cost below the reservation releases the difference. A higher cost is charged in full, even above the limit. A
-        call that is cancelled while running, or whose process dies, is charged its reservation. A call that raises is
-        charged what it passed to `report_cost`.
-
-        A generator, or a stream that the function returns, is charged when it ends. If it is closed early, it is
-        charged its reservation. As a context manager (`with` or `async with`), `budget` yields a `BudgetContext`.
-
-        Args:
-            name: The budget's name. All runs in the space share the budget.
-            fn: The function to wrap, synchronous or async. Omit it to get a decorator or context manager.
-            reserve: The amount to reserve for each call, or a function that computes it from the call's arguments.
-                Must be greater than 0.
-            cost: Computes the actual cost from the function's result, or from the list of a stream's items. By default,
-                a call costs what it passed to `report_cost`, or else `reserve`. A block cannot use it.
-            limit: The spending limit. Creates the budget if it does not exist. If omitted, the budget must exist.
-            per: `"day"`, `"week"` or `"month"` resets the spending at the start of each, in UTC, and `"never"` does
-                not. `"run"` instead keeps a separate total for each request: the nearest run that has a key and that
-                no job has created, or else the top-level run. Requires `limit`.
-            by: The name of a tag, such as `"customer"`. Each of its values has a separate total, and the call's run
-                must have the tag. Requires `limit`.
-            warn_at: The amount of spending, at most `limit`, that emits the event `budget.soft-limit-reached` in the
-                run whose charge reaches it. 0 means none. Requires `limit`.
-            currency: A three-letter code. Defaults to `"USD"`. Requires `limit`.
-            scale: The number of decimal places of the limit, from 0 to 9. Defaults to 2. Requires `limit`.
-            timeout: How long a call waits for money that other calls have only reserved, in seconds or as a string such
-                as `"5m"`. By default, it does not wait.
-            on_expiry: What happens to the reservation if this process dies. By default, it is charged when the lease of
-                the call's job expires, or else after an hour. `"charge"` charges it within 30 seconds, and `"release"`
-                charges nothing.
-
-        Raises:
-            ConfigError: An argument is invalid. Also raised by a call if `cost` fails.
-            BudgetExceededError: At call time, the budget does not cover `reserve`. With `timeout`, only spending
-                counts for this, not reservations. The function does not run. `details` has the budget's `name`, and
-                the `key` of the total under `per="run"` or `by`.
-            ValidationError: At call time, the run lacks the tag that `by` names.
-            TimeoutError: At call time, the money stayed reserved by other calls for `timeout`.
-            ConflictError: At call time, the budget exists and never had these settings. See `setup` to change it.
-            NotFoundError: At call time, the budget does not exist and `limit` was omitted.
-
-        Example:
-            @runstate.budget("llm", reserve=0.40, cost=lambda response: response.usd, limit=50)
-            def ask(question: str) -> Response: ...
-
-            with runstate.budget("llm", reserve=0.40) as call:
-                call.report_cost(0.31)
-        """
-        check_name(name, "budget")
-        settings = declared_budget_settings(limit, currency, scale, per, by, warn_at)
-        budget = Budget(self._run, name, settings, reserve, cost, timeout, on_expiry)
-        return budget if fn is None else budget(fn)

@@ -13,10 +13,9 @@ from runstate._core.resources.declarations import check_attempts, declare_now, d
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
-from runstate.config.units import Amount, Per
+from runstate.config.units import Amount
 from runstate.errors import ConfigError
-from runstate.limits.billing.budget_settings import parse_budget
-from runstate.limits.capacity.quotas import Mode
+from runstate.limits.budget_settings import parse_budget
 from runstate.limits.limit import quota_settings
 from runstate.limits.requirements import JobRequirements
 from runstate.limits.slots import pool_settings
@@ -27,91 +26,6 @@ HOOK_KINDS = ("notify", "undo", "none")
 
 Settings = Mapping[str, Mapping[str, Any]]  # by resource name
 Budgets = Mapping[str, Amount | Mapping[str, Any]]
-
-
-def limits(max: int | None = None, per: Per | None = None, mode: Mode | None = None) -> dict[str, Any]:
-    """Return the request fields for one entry of `limits=`."""
-    return quota_settings(max, per, mode)
-
-
-def slots(max: int | None = None) -> dict[str, Any]:
-    """Return the request fields for one entry of `slots=`."""
-    return pool_settings(max)
-
-
-@dataclass(frozen=True)
-class _QueueSettings:
-    """One entry of `queues=`. `requirements` is None if the entry does not mention them."""
-
-    attempts: int | None
-    requirements: JobRequirements | None
-    on_failure: str | None
-
-    async def to_wire(self, space: Space) -> dict[str, Any]:
-        needs = None if self.requirements is None else await self.requirements.to_wire(space) or {}
-        return drop_none(maxAttempts=self.attempts, requirements=needs, onFailure=self.on_failure)
-
-
-def queues(attempts: int | None = None, on_failure: str | None = None, **required: Any) -> _QueueSettings:
-    """Validate one entry of `queues=`."""
-    if unknown := [key for key in required if key not in REQUIREMENTS]:
-        raise ConfigError(
-            f"{unknown[0]!r} is not a setting that the cluster stores; use attempts, slots, limit, budget or on_failure"
-        )
-    if on_failure not in (None, *HOOK_KINDS):
-        raise ConfigError(f"on_failure: must be 'notify', 'undo' or 'none', not {on_failure!r:.80}")
-    return _QueueSettings(
-        None if attempts is None else check_attempts(attempts),
-        JobRequirements.from_arguments(*map(required.get, REQUIREMENTS)) if required else None,
-        None if on_failure is None else on_failure.upper(),
-    )
-
-
-def _entries(group: str, resources: Mapping[str, Any] | None) -> Iterator[tuple[str, Any, str]]:
-    """Yield each resource's name, its settings, and how messages refer to it."""
-    if resources is not None and not isinstance(resources, Mapping):
-        raise ConfigError(f"{group}: must be a dict that maps each name to its settings, not {resources!r:.80}")
-    for name, settings in (resources or {}).items():
-        yield check_name(name, group), settings, f"{group}[{name!r}]"
-
-
-def _parse[T](group: str, resources: Settings | None, read: Callable[..., T]) -> dict[str, T]:
-    """Return the validated settings of each resource. Raises a ConfigError that names it."""
-    parsed = {}
-    for name, settings, what in _entries(group, resources):
-        if not isinstance(settings, Mapping):
-            raise ConfigError(f"{what}: must be a dict of settings, not {settings!r:.80}")
-        try:
-            parsed[name] = read(**settings)
-        except TypeError as error:
-            known = ", ".join(inspect.signature(read).parameters)
-            raise ConfigError(f"{what}: {error}; use {known}, or a handle's `ensure` for others") from error
-        except ConfigError as error:
-            raise ConfigError(f"{what}: {error}") from error
-    return parsed
-
-
-async def _set_up(space: Space, groups: Mapping[str, Mapping[str, Any] | None], update: bool) -> None:
-    resources = [
-        *(("allowances", *each) for each in _parse("limits", groups["limits"], limits).items()),
-        *(("permits", *each) for each in _parse("slots", groups["slots"], slots).items()),
-        *(("budgets", name, parse_budget(each, what)) for name, each, what in _entries("budgets", groups["budgets"])),
-    ]
-    wanted_queues = _parse("queues", groups["queues"], queues)
-    declare = declare_or_update if update else declare_now
-
-    async def declare_queue(name: str) -> None:
-        await declare(space, "mailboxes", name, await wanted_queues[name].to_wire(space))
-
-    await _finish_all([declare(space, *resource) for resource in resources])
-    await _finish_all([declare_queue(name) for name in wanted_queues])  # they may require those resources
-
-
-async def _finish_all(calls: list[Awaitable[object]]) -> None:
-    """Raise the first error only once all calls have ended, so that nothing changes after `setup` has returned."""
-    for outcome in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome
 
 
 class SetupVerbs(Verbs):
@@ -172,3 +86,79 @@ class SetupVerbs(Verbs):
         """Async version of `setup`."""
         groups = {"limits": limits, "slots": slots, "budgets": budgets, "queues": queues}
         await run_async(_set_up(self._run.space, groups, update))
+
+
+async def _set_up(space: Space, groups: Mapping[str, Mapping[str, Any] | None], update: bool) -> None:
+    resources = [
+        *(("allowances", *each) for each in _parse("limits", groups["limits"], quota_settings).items()),
+        *(("permits", *each) for each in _parse("slots", groups["slots"], pool_settings).items()),
+        *(("budgets", name, parse_budget(each, what)) for name, each, what in _entries("budgets", groups["budgets"])),
+    ]
+    wanted_queues = _parse("queues", groups["queues"], _queue_settings)
+    declare = declare_or_update if update else declare_now
+
+    async def declare_queue(name: str) -> None:
+        await declare(space, "mailboxes", name, await wanted_queues[name].to_wire(space))
+
+    await _finish_all([declare(space, *resource) for resource in resources])
+    await _finish_all([declare_queue(name) for name in wanted_queues])  # they may require those resources
+
+
+async def _finish_all(calls: list[Awaitable[object]]) -> None:
+    """Raise the first error only once all calls have ended, so that nothing changes after `setup` has returned."""
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+
+
+def _parse[T](group: str, resources: Settings | None, read: Callable[..., T]) -> dict[str, T]:
+    """Return the validated settings of each resource. Raises a ConfigError that names it."""
+    parsed = {}
+    for name, settings, what in _entries(group, resources):
+        if not isinstance(settings, Mapping):
+            raise ConfigError(f"{what}: must be a dict of settings, not {settings!r:.80}")
+        try:
+            parsed[name] = read(**settings)
+        except TypeError as error:
+            known = ", ".join(inspect.signature(read).parameters)
+            cause = str(error).replace(read.__name__, group)  # Python names the function
+            raise ConfigError(f"{what}: {cause}; use {known}, or a handle's `ensure` for others") from error
+        except ConfigError as error:
+            raise ConfigError(f"{what}: {error}") from error
+    return parsed
+
+
+def _entries(group: str, resources: Mapping[str, Any] | None) -> Iterator[tuple[str, Any, str]]:
+    """Yield each resource's name, its settings, and how messages refer to it."""
+    if resources is not None and not isinstance(resources, Mapping):
+        raise ConfigError(f"{group}: must be a dict that maps each name to its settings, not {resources!r:.80}")
+    for name, settings in (resources or {}).items():
+        yield check_name(name, group), settings, f"{group}[{name!r}]"
+
+
+@dataclass(frozen=True)
+class _QueueSettings:
+    """One entry of `queues=`. `requirements` is None if the entry does not mention them."""
+
+    attempts: int | None
+    requirements: JobRequirements | None
+    on_failure: str | None
+
+    async def to_wire(self, space: Space) -> dict[str, Any]:
+        needs = None if self.requirements is None else await self.requirements.to_wire(space) or {}
+        return drop_none(maxAttempts=self.attempts, requirements=needs, onFailure=self.on_failure)
+
+
+def _queue_settings(attempts: int | None = None, on_failure: str | None = None, **required: Any) -> _QueueSettings:
+    """Validate one entry of `queues=`."""
+    if unknown := [key for key in required if key not in REQUIREMENTS]:
+        raise ConfigError(
+            f"{unknown[0]!r} is not a setting that the cluster stores; use attempts, slots, limit, budget or on_failure"
+        )
+    if on_failure not in (None, *HOOK_KINDS):
+        raise ConfigError(f"on_failure: must be 'notify', 'undo' or 'none', not {on_failure!r:.80}")
+    return _QueueSettings(
+        None if attempts is None else check_attempts(attempts),
+        JobRequirements.from_arguments(*map(required.get, REQUIREMENTS)) if required else None,
+        None if on_failure is None else on_failure.upper(),
+    )

@@ -16,7 +16,6 @@ _NAMES_BY_MODULE = {
     "units": "from_minor to_minor",
     "verbs.budget": "BudgetContext BudgetVerbs",
     "verbs.calls.through": "acall_through call_through",
-    "verbs.capacity": "CapacityVerbs",
     "verbs.capacity.limit": "LimitContext LimitVerbs",
     "verbs.capacity.slots": "SlotsVerbs",
     "verbs.context": "RunContext RunInfo context",

@@ -1,4 +1,4 @@
-"""The base class of the verbs that are both a decorator and a context manager."""
+"""What `budget`, `limit` and `slots` share: each is a decorator and a context manager, with per-call options."""
 
 from __future__ import annotations
 
@@ -7,44 +7,21 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, cast
 
+from runstate._core.resources.lookup import Key
 from runstate._core.runtime.checking import is_checking
 from runstate._core.runtime.threads import is_async
 from runstate._core.work.context import RunContext
 from runstate._core.work.lease_guard import ContextStack
+from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
-from runstate.limits.calls.free import FreeHooks
-from runstate.limits.calls.hooks import CallHooks, block_with_hooks, block_with_hooks_async
+from runstate.limits.acquire import DefaultTimeout
+from runstate.limits.calls.hooks import CallHooks, FreeHooks, block_with_hooks, block_with_hooks_async
 from runstate.runs.run import Run
 
+Units = int | Callable[..., int]
+CallKey = Key | Callable[..., Key]
 
-class PerCall[T]:
-    """An option that is either a constant or computed from the arguments of each call."""
-
-    def __init__(self, given: Any, name: str, parse: Callable[[Any, str], T]) -> None:
-        """Validate a constant with `parse`, which takes the value and its name. Raises ConfigError."""
-        if callable(given) and is_async(given):
-            raise ConfigError(f"{name}: must be a plain function, not an async one; remove `async` from it")
-        self._given: Any = given if callable(given) else parse(given, name)
-        self._name = name
-        self._parse = parse
-
-    @property
-    def is_callback(self) -> bool:
-        return callable(self._given)
-
-    def for_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
-        """Return the value for a call. Runs in the caller's thread."""
-        if not callable(self._given):
-            return cast(T, self._given)
-        return self._parse(self._given(*args, **kwargs), f"the result of the {self._name}= function")
-
-    def for_block(self) -> T:
-        """Return the value for a `with` block. Raises ConfigError if it is a function."""
-        if callable(self._given):
-            raise ConfigError(
-                f"{self._name}: a `with` block has no arguments to pass to a function; pass the value itself"
-            )
-        return cast(T, self._given)
+TIMEOUT_MS = DefaultTimeout(60_000)
 
 
 class BlockVerb[C: RunContext]:
@@ -81,3 +58,38 @@ class BlockVerb[C: RunContext]:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._async_blocks.pop().__aexit__(kind, error, traceback)
+
+
+class PerCall[T]:
+    """An option that is either a constant or computed from the arguments of each call."""
+
+    def __init__(self, given: Any, name: str, parse: Callable[[Any, str], T]) -> None:
+        """Validate a constant with `parse`, which takes the value and its name. Raises ConfigError."""
+        if callable(given) and is_async(given):
+            raise ConfigError(f"{name}: must be a plain function, not an async one; remove `async` from it")
+        self._given: Any = given if callable(given) else parse(given, name)
+        self._name = name
+        self._parse = parse
+
+    @property
+    def is_callback(self) -> bool:
+        return callable(self._given)
+
+    def for_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+        """Return the value for a call. Runs in the caller's thread."""
+        if not callable(self._given):
+            return cast(T, self._given)
+        return self._parse(self._given(*args, **kwargs), f"the result of the {self._name}= function")
+
+    def for_block(self) -> T:
+        """Return the value for a `with` block. Raises ConfigError if it is a function."""
+        if callable(self._given):
+            raise ConfigError(
+                f"{self._name}: a `with` block has no arguments to pass to a function; pass the value itself"
+            )
+        return cast(T, self._given)
+
+
+def timeout_ms(timeout: Duration | None) -> float:
+    """Convert the `timeout` of `limit` or `slots`. Raises ConfigError."""
+    return TIMEOUT_MS if timeout is None else 1000 * parse_duration(timeout, "timeout")

@@ -164,6 +164,30 @@ class BillingHooks(StackableHooks):
         return end_in_time(partial(self.bills[0].pay, self.bills[0].price_error(error)))
 
 
+class FreeHooks(CallHooks):
+    """The hooks of `budget`, `limit` and `slots` in a replay check, where they take nothing and charge nothing."""
+
+    covers_streams = True
+    has_ending = False
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    async def begin(self) -> None:
+        outer = await self._run.context()
+        self.context = _FreeContext(outer.run, outer.signal, outer.attempt, outer.key, outer.job_id)
+
+
+class _FreeContext(RunContext):
+    """Stands for the value of any `with` block that has `FreeHooks`."""
+
+    def report_cost(self, amount: object) -> None:
+        pass
+
+    def report_units(self, units: int) -> None:
+        pass
+
+
 class Scheduler:
     """Decides how the hooks of a call reach the private loop. This one runs each alone; see `stacks.Stack`."""
 

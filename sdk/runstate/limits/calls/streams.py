@@ -1,33 +1,239 @@
-"""Follow a stream or an awaitable to its end, and finish its `OpenCall` there.
+"""Keep a verb's lease and reservation until the stream or awaitable that the function has returned ends.
 
-The caller receives a proxy. It has the protocols and attributes of the original, and passes `isinstance` for its class.
+An `OpenCall` keeps the hooks. A `Follower` runs each operation of the stream in that call, and finishes the call at the
+stream's end. The caller receives a proxy, which has the protocols and attributes of the original, and passes
+`isinstance` for its class.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import functools
 import inspect
+import os
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+import weakref
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
+from runstate._core.runtime import native
+from runstate._core.runtime.frame_leases import FrameLease
+from runstate._core.runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._core.runtime.signals import call_in
-from runstate.limits.calls.open_call import OpenCall
-from runstate.limits.calls.results import has_any, is_stream
+from runstate._core.work import call_tracking
+from runstate._core.work.job_context import JOB
+from runstate._core.work.lease_guard import LeaseGuard
+from runstate.durable.state.routines import keeping_busy
+from runstate.limits.calls.hooks import CallHooks, Unfinished, loss_error, stop
+from runstate.runs.run import Run
+
+PLAIN_TYPES = (dict, list, str, int, float, bool, tuple, bytes, type(None))  # common results that need no inspection
+# These mark files, HTTP responses, database cursors and connections, which are often used without being iterated.
+_OTHER_USES = ("read", "status_code", "fetchone", "recv")
+_CONTAINER = ("__len__", "__getitem__", "__contains__")
+
+_open_calls: weakref.WeakSet[OpenCall] = weakref.WeakSet()
+_closing: set[asyncio.Task[None]] = set()
+_proxy_classes: dict[tuple[type[_Proxy], ...], type[_Proxy]] = {}
 
 
-class Items(list[Any]):
-    """The result of a stream for `cost=`: a list of its items, which also has the stream's attributes."""
+def is_stream(value: Any) -> bool:
+    """Return whether the value is an iterator, an iterable that can be closed, or a context manager that opens one."""
+    if _has_any(value, "__next__", "__anext__"):
+        # The standard library's iterators, such as `zip` and `csv.reader`, hold nothing unless they can be closed.
+        standard = str(value.__class__.__module__).partition(".")[0] in sys.stdlib_module_names
+        candidate = not standard or _has_any(value, "close", "aclose")
+    elif _has_any(value, "__iter__", "__aiter__"):
+        candidate = _has_any(value, "close", "aclose")
+    else:
+        candidate = _has_any(value, "__enter__", "__aenter__") and _has_only_protocols(value)
+    return candidate and not _has_any(value, *_CONTAINER) and not any(hasattr(value, name) for name in _OTHER_USES)
 
-    def __init__(self, stream: Any) -> None:
-        super().__init__()
-        self._stream = stream
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        return getattr(self._stream, name)
+def is_async_result(value: Any) -> bool:
+    """Return whether the value is an awaitable, or a stream that only async code can use."""
+    return inspect.isawaitable(value) or (is_stream(value) and not _has_any(value, "__next__", "__iter__", "__enter__"))
+
+
+def _has_any(value: object, *names: str) -> bool:
+    """Return whether the value's class has one of the attributes. A stream's proxy counts as the stream."""
+    return any(hasattr(value.__class__, name) for name in names)
+
+
+def _has_only_protocols(value: Any) -> bool:
+    """Return whether the value's class has no public method, so that it is only for `with`, `await` or iteration."""
+    return all(name.startswith("_") for name in dir(value.__class__))
+
+
+def follow(follower: Follower) -> Any:
+    """Return the caller's replacement for a stream or an awaitable."""
+    source = follower.source
+    if isinstance(source, asyncio.Future):  # already running, and may never be awaited
+        return source.get_loop().create_task(follower.wait())
+    if inspect.isawaitable(source) and not _has_any(source, "__aenter__", "__aiter__"):
+        return follower.wait()
+    return _make_proxy(follower)
+
+
+class OpenCall:
+    """A call whose `begin` has run, and whose remaining work runs in operations that the caller drives.
+
+    The first of `end`, `fail` and `drop` finishes the call, and later ones do nothing. Garbage collection and process
+    exit drop it.
+    """
+
+    def __init__(self, run: Run, hooks: CallHooks, unfinished: Unfinished) -> None:
+        self.hooks = hooks
+        self._variables = unfinished.variables
+        self._process = os.getpid()
+        self._monitor = ExitStack()
+        self._state = {"open": True}  # `pop` is atomic, and the garbage collector must not wait for a lock
+        self._monitor.enter_context(run.monitor())
+        for bill in hooks.bills:
+            bill.ended = False
+        for tracker in (*hooks.tracker.outer, hooks.tracker):
+            tracker.result = ()
+        self._attempt_calls = None if (job := JOB.get()) is None else job.blocking_calls
+        if self._attempt_calls is not None:
+            self._attempt_calls.add(hooks)
+        _open_calls.add(self)
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self._state)
+
+    @property
+    def is_lost(self) -> bool:
+        return self.is_open and self.hooks.lease is not None and self.hooks.lease.is_lost
+
+    def raise_if_lost(self) -> None:
+        if self.is_lost:
+            raise loss_error(self.hooks)
+
+    def mark_aborted(self) -> None:
+        """Make any later failure count as an abort, for which budgets charge the reservation."""
+        for tracker in (*self.hooks.tracker.outer, self.hooks.tracker):
+            tracker.aborted = True
+
+    @contextmanager
+    def inside(self) -> Iterator[None]:
+        """Run one operation in the call's context, without leaking that context to the caller."""
+        if not self.is_open:
+            yield
+            return
+        # Until the user's function has started, an operation runs an inner verb that begins lazily.
+        tracking = call_tracking.calling(None) if self.hooks.tracker.started else nullcontext()
+        with (
+            keeping_busy(self.hooks.busy_call, is_paid=True),
+            call_tracking.resuming(self._variables),
+            tracking,
+            FrameLease(self.hooks.lease),
+        ):
+            yield
+
+    def perform[T](self, action: Callable[..., T], *args: Any) -> T:
+        """Run a blocking operation. A lost lease is raised before or after it."""
+        self.raise_if_lost()
+        with self.inside():
+            value = action(*args)
+        self.raise_if_lost()
+        return value
+
+    async def aperform[T](self, action: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Run an async operation. A lost lease also cancels it."""
+        self.raise_if_lost()
+        guard = LeaseGuard(self.hooks.lease) if self.hooks.lease is not None and self.is_open else None
+        try:
+            with self.inside():
+                value = await action(*args)
+        except BaseException as error:
+            if guard is None or not guard.leave(type(error)):
+                raise
+        else:
+            if guard is None or not guard.leave(None):
+                return value
+        loss = loss_error(self.hooks)
+        raise loss from loss.__cause__
+
+    def end(self, value: Any) -> Any:
+        """Finish the call with its result, and return what the caller receives. Raises if the lease was lost."""
+        self._record(value)
+        if self.is_lost:
+            self.fail(loss := loss_error(self.hooks))
+            raise loss
+        if not self._claim():
+            return value
+        run_sync(self._finish(self.hooks.end(value)), shield=True)
+        return self.hooks.restore_result(value)
+
+    async def aend(self, value: Any) -> Any:
+        """Async version of `end`, which also converts the result."""
+        self._record(value)
+        try:
+            value = await self.aperform(self.hooks.aprepare_result, value)
+        except BaseException as error:
+            await self.afail(error)
+            raise
+        if not self._claim():
+            return value
+        with keeping_busy(self.hooks.busy_call, is_paid=True):
+            await run_async(self._finish(self.hooks.end(value)), shield=True)
+        return await self.hooks.arestore_result(value)
+
+    def fail(self, error: BaseException) -> None:
+        """Finish the call with an error."""
+        if not self.is_open:  # as at interpreter shutdown, when the private loop cannot start again
+            return
+        if native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a generator
+            self.drop()
+        elif self._claim():
+            run_sync(self._finish(stop(self.hooks, error)), shield=True)
+
+    async def afail(self, error: BaseException) -> None:
+        """Async version of `fail`."""
+        if self._claim():
+            await run_async(self._finish(stop(self.hooks, error)), shield=True)
+
+    def drop(self) -> None:
+        """Finish the call as aborted, in the background. This never blocks and runs no user code."""
+        if self._claim():
+            self.hooks.tracker.result = ()  # or else a budget would call `cost`
+            spawn_threadsafe(_drop(self.hooks, self._monitor))
+
+    def __del__(self) -> None:
+        self.drop()
+
+    def _record(self, value: Any) -> None:
+        """Record the result, so that the call is charged its cost even if finishing it fails."""
+        self.mark_aborted()  # outer budgets may need another form of the result
+        self.hooks.tracker.result = (value,)
+
+    def _claim(self) -> bool:
+        """Return True to the one caller that must finish the call. A forked child never finishes its parent's."""
+        if not self._state.pop("open", False):
+            return False
+        for bill in self.hooks.bills:
+            bill.ended = True
+        if self._attempt_calls is not None:
+            self._attempt_calls.discard(self.hooks)
+        return self._process == os.getpid()
+
+    async def _finish[T](self, hook: Coroutine[Any, Any, T]) -> T:
+        with self._monitor:
+            return await hook
+
+
+async def _drop(hooks: CallHooks, monitor: ExitStack) -> None:
+    with monitor:
+        await hooks.fail(GeneratorExit())
+
+
+@atexit.register  # runs before the private loop's handler, which was registered earlier
+def _drop_open_calls() -> None:
+    for call in list(_open_calls):
+        call.drop()
 
 
 class Follower:
@@ -48,7 +254,7 @@ class Follower:
 
     def restart(self, begin: Callable[[Any], Any]) -> None:
         """Begin an iteration with `iter` or `aiter`, unless the stream is its own iterator."""
-        if not has_any(self.source, "__next__", "__anext__") and (self._iterator is self.source or self._exhausted):
+        if not _has_any(self.source, "__next__", "__anext__") and (self._iterator is self.source or self._exhausted):
             with self._call.inside():
                 self._iterator = begin(self.source)
 
@@ -132,7 +338,7 @@ class Follower:
             outcome = self._clean_up(action, *args)
         finally:
             if self._owner and not inspect.isawaitable(outcome):
-                if has_any(self.source, "__iter__", "__next__", "__enter__"):
+                if _has_any(self.source, "__iter__", "__next__", "__enter__"):
                     self._call.fail(GeneratorExit())
                 else:
                     self._call.drop()  # an async stream's blocking `close` must not wait for the cluster
@@ -167,7 +373,7 @@ class Follower:
             return entered
         follower = Follower(self._call, entered, owner=False)
         self._entered = (follower,)
-        return make_proxy(follower)
+        return _make_proxy(follower)
 
     def exit(self, *outcome: Any) -> Any:
         try:
@@ -232,11 +438,42 @@ def _close_in_task(follower: Follower) -> None:
     task.add_done_callback(_closing.discard)
 
 
-_closing: set[asyncio.Task[None]] = set()
+class Items(list[Any]):
+    """The result of a stream for `cost=`: a list of its items, which also has the stream's attributes."""
+
+    def __init__(self, stream: Any) -> None:
+        super().__init__()
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._stream, name)
+
+
+def start_async_generator(generator: AsyncGenerator[Any, Any]) -> Awaitable[Any]:
+    """Request the first item, without registering the generator with the event loop.
+
+    The loop closes the generator that wraps this one. At shutdown it would otherwise close both at the same time.
+    """
+    hooks = sys.get_asyncgen_hooks()
+    sys.set_asyncgen_hooks(None, lambda generator: None)
+    try:
+        return generator.__anext__()
+    finally:
+        sys.set_asyncgen_hooks(*hooks)
+
+
+def _make_proxy(follower: Follower) -> Any:
+    """Return a proxy for the follower's stream."""
+    bases = tuple(base for base, names in _PROTOCOLS.items() if _has_any(follower.source, *names))
+    if bases not in _proxy_classes:
+        _proxy_classes[bases] = type("Stream", bases, {})
+    return _proxy_classes[bases](follower)
 
 
 class _Proxy:
-    """Forwards attributes to a stream. `make_proxy` adds the protocols that the stream has."""
+    """Forwards attributes to a stream. `_make_proxy` adds the protocols that the stream has."""
 
     _runstate_follower: Follower
 
@@ -313,37 +550,3 @@ _PROTOCOLS: dict[type[_Proxy], tuple[str, ...]] = {
     _AsyncManager: ("__aenter__",),
     _Awaitable: ("__await__",),
 }
-
-
-_proxy_classes: dict[tuple[type[_Proxy], ...], type[_Proxy]] = {}
-
-
-def make_proxy(follower: Follower) -> Any:
-    """Return a proxy for the follower's stream."""
-    bases = tuple(base for base, names in _PROTOCOLS.items() if has_any(follower.source, *names))
-    if bases not in _proxy_classes:
-        _proxy_classes[bases] = type("Stream", bases, {})
-    return _proxy_classes[bases](follower)
-
-
-def follow(follower: Follower) -> Any:
-    """Return the caller's replacement for a stream or an awaitable."""
-    source = follower.source
-    if isinstance(source, asyncio.Future):  # already running, and may never be awaited
-        return source.get_loop().create_task(follower.wait())
-    if inspect.isawaitable(source) and not has_any(source, "__aenter__", "__aiter__"):
-        return follower.wait()
-    return make_proxy(follower)
-
-
-def start_async_generator(generator: AsyncGenerator[Any, Any]) -> Awaitable[Any]:
-    """Request the first item, without registering the generator with the event loop.
-
-    The loop closes the generator that wraps this one. At shutdown it would otherwise close both at the same time.
-    """
-    hooks = sys.get_asyncgen_hooks()
-    sys.set_asyncgen_hooks(None, lambda generator: None)
-    try:
-        return generator.__anext__()
-    finally:
-        sys.set_asyncgen_hooks(*hooks)

@@ -3,32 +3,47 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import functools
 import inspect
-from collections.abc import AsyncGenerator, Callable, Generator
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from types import FunctionType
 from typing import Any, TypeVar, cast
 
 from runstate._core.runtime.checking import is_checking
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.threads import in_a_loop, is_async
+from runstate._core.values.annotations import own_annotations
 from runstate._core.work import call_tracking
 from runstate.durable.state.routines import keeping_busy
 from runstate.errors import ConfigError
-from runstate.limits.calls.declared import Returns, declared_result
-from runstate.limits.calls.deferred import Deferred
-from runstate.limits.calls.free import FreeHooks
-from runstate.limits.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
-from runstate.limits.calls.open_call import OpenCall
-from runstate.limits.calls.results import PLAIN_TYPES, is_async_result, is_stream
+from runstate.limits.calls.hooks import ALONE, CallHooks, FreeHooks, Unfinished, call_with_hooks, call_with_hooks_async
 from runstate.limits.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
-from runstate.limits.calls.streams import Follower, follow, start_async_generator
+from runstate.limits.calls.streams import (
+    PLAIN_TYPES,
+    Follower,
+    OpenCall,
+    follow,
+    is_async_result,
+    is_stream,
+    start_async_generator,
+)
 from runstate.runs.run import USE, Run, Use
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 _ENDING = "the last request of a decorated call"
 _COLLECT = "collect the items and return them, such as in a list"
+_GENERIC_TYPE = re.compile(r"(?:\w+\.)*(\w+)(?:\[.*\])?")
+_AWAITABLES = {"Awaitable", "Coroutine"}
+_ASYNC_OBJECTS = {
+    "AsyncIterator",
+    "AsyncIterable",
+    "AsyncGenerator",
+    "AsyncContextManager",
+    "AbstractAsyncContextManager",
+}
 
 
 def check_callable(function: Callable[..., Any], verb: str) -> None:
@@ -44,13 +59,6 @@ def check_function(function: Callable[..., Any], verb: str) -> None:
         raise ConfigError(
             f"{verb}: {function!r:.80} is a generator function, whose result cannot be stored; {_COLLECT}"
         )
-
-
-def _is(test: Callable[[Any], bool], function: Any) -> bool:
-    """Apply a test of `inspect` to a function, a callable object, or a partial of either."""
-    while isinstance(function, functools.partial):
-        function = function.func
-    return test(function) or test(type(function).__call__)
 
 
 def wrap_function(run: Run, function: F, layer: Layer) -> F:
@@ -69,6 +77,65 @@ def wrap_function(run: Run, function: F, layer: Layer) -> F:
     if type(function) is FunctionType and function.__code__ == wrapper.__code__:
         calls.stack_on(inspect.getclosurevars(function).nonlocals["calls"])
     return cast(F, call_tracking.mark_wrapper(functools.wraps(function)(wrapper)))
+
+
+def _is(test: Callable[[Any], bool], function: Any) -> bool:
+    """Apply a test of `inspect` to a function, a callable object, or a partial of either."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    return test(function) or test(type(function).__call__)
+
+
+def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
+    def call(*args: Any, **kwargs: Any) -> Any:
+        # Outside an event loop, blocking does no harm, and the wrapper of an `async def` may be there to run it.
+        if not in_a_loop() or calls.declared is Returns.VALUE:
+            return calls.call_plain(args, kwargs)
+        use = USE.get()
+        if calls.declared is Returns.ASYNC_OBJECT:
+            return _Deferred(lambda: calls.deferred(use, args, kwargs, awaited=False))
+        coroutine: Any = calls.deferred(use, args, kwargs, awaited=True)
+        coroutine.__qualname__ = _name(calls.function)  # for Python's warning, if the caller never awaits it
+        return coroutine
+
+    return call
+
+
+def _async_wrapper(calls: _Calls) -> Callable[..., Any]:
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        return await calls.call_async(args, kwargs)
+
+    return call
+
+
+def _generator_wrapper(calls: _Calls) -> Callable[..., Any]:
+    def call(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+        return (yield from calls.blocking(args, kwargs))
+
+    return call
+
+
+def _async_generator_wrapper(calls: _Calls) -> Callable[..., Any]:
+    async def call(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
+        follower = await calls.open_async_generator(args, kwargs)
+        follower.closes_when_dropped = False  # the event loop closes this generator
+        generator = follower.source
+        action, argument = start_async_generator, generator
+        while True:
+            try:
+                item = await follower.aadvance(action, argument)
+            except StopAsyncIteration:
+                return
+            try:
+                action = generator.asend
+                argument = yield item
+            except GeneratorExit:
+                await follower.close(generator.aclose)
+                raise
+            except BaseException as error:
+                action, argument = generator.athrow, error
+
+    return call
 
 
 class _Calls:
@@ -219,53 +286,99 @@ def _name(function: Callable[..., Any]) -> str:
     return getattr(function, "__qualname__", None) or repr(function)
 
 
-def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
-    def call(*args: Any, **kwargs: Any) -> Any:
-        # Outside an event loop, blocking does no harm, and the wrapper of an `async def` may be there to run it.
-        if not in_a_loop() or calls.declared is Returns.VALUE:
-            return calls.call_plain(args, kwargs)
-        use = USE.get()
-        if calls.declared is Returns.ASYNC_OBJECT:
-            return Deferred(lambda: calls.deferred(use, args, kwargs, awaited=False))
-        coroutine: Any = calls.deferred(use, args, kwargs, awaited=True)
-        coroutine.__qualname__ = _name(calls.function)  # for Python's warning, if the caller never awaits it
-        return coroutine
+class Returns(enum.Enum):
+    """What a plain `def` returns. Its wrapper must know that before the call, to choose how to wait."""
 
-    return call
+    VALUE = enum.auto()
+    ASYNC_OBJECT = enum.auto()  # for `async with` or `async for`
+    COROUTINE = enum.auto()
 
 
-def _async_wrapper(calls: _Calls) -> Callable[..., Any]:
-    async def call(*args: Any, **kwargs: Any) -> Any:
-        return await calls.call_async(args, kwargs)
+def declared_result(function: Any) -> Returns:
+    """Return the kind of result that the function declares, or else the function that it wraps."""
+    if is_async(function):
+        return Returns.COROUTINE
+    if inspect.isasyncgenfunction(function):
+        return Returns.ASYNC_OBJECT
+    if isinstance(function, functools.partial):
+        return declared_result(function.func)
+    if inspect.ismethod(function):
+        return declared_result(function.__func__)
+    if "__wrapped__" in getattr(function, "__dict__", ()):  # a proxy's `__getattr__` may accept every name
+        return declared_result(function.__wrapped__)
+    if inspect.isfunction(function):
+        return _annotated_result(str(own_annotations(function).get("return")))
+    call = type(function).__call__
+    return declared_result(call) if inspect.isfunction(call) else Returns.VALUE
 
-    return call
+
+def _annotated_result(annotation: str) -> Returns:
+    match = _GENERIC_TYPE.fullmatch(annotation)
+    if match is None or "] |" in annotation:  # a union may also allow a value
+        return Returns.VALUE
+    if match[1] in _AWAITABLES:
+        return Returns.COROUTINE
+    return Returns.ASYNC_OBJECT if match[1] in _ASYNC_OBJECTS else Returns.VALUE
 
 
-def _generator_wrapper(calls: _Calls) -> Callable[..., Any]:
-    def call(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-        return (yield from calls.blocking(args, kwargs))
+class _Deferred:
+    """Stands in for the async result of a plain function, so that the verb can wait without blocking the event loop.
 
-    return call
+    It is an awaitable, an async context manager and an async iterator. Its first use makes the call.
+    """
 
+    def __init__(self, call: Callable[[], Awaitable[Any]]) -> None:
+        self._call = call
+        self._result: tuple[Any, ...] = ()
+        self._iterator: Any = None
+        self._closed = False
+        self._starting = asyncio.Lock()
 
-def _async_generator_wrapper(calls: _Calls) -> Callable[..., Any]:
-    async def call(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
-        follower = await calls.open_async_generator(args, kwargs)
-        follower.closes_when_dropped = False  # the event loop closes this generator
-        generator = follower.source
-        action, argument = start_async_generator, generator
-        while True:
-            try:
-                item = await follower.aadvance(action, argument)
-            except StopAsyncIteration:
-                return
-            try:
-                action = generator.asend
-                argument = yield item
-            except GeneratorExit:
-                await follower.close(generator.aclose)
-                raise
-            except BaseException as error:
-                action, argument = generator.athrow, error
+    async def _start(self) -> Any:
+        async with self._starting:
+            if not self._result:
+                self._result = (await self._call(),)
+        return self._result[0]
 
-    return call
+    async def _wait(self) -> Any:
+        result = await self._start()
+        return await result if inspect.isawaitable(result) else result
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._wait().__await__()
+
+    async def __aenter__(self) -> Any:
+        return await (await self._start()).__aenter__()
+
+    async def __aexit__(self, *outcome: Any) -> Any:
+        return await self._result[0].__aexit__(*outcome)
+
+    def __aiter__(self) -> _Deferred:
+        return self
+
+    async def __anext__(self) -> Any:
+        if self._closed:
+            raise StopAsyncIteration
+        if self._iterator is None:
+            self._iterator = aiter(await self._start())
+        return await anext(self._iterator)
+
+    async def asend(self, value: Any) -> Any:
+        return await (await self._start()).asend(value)
+
+    async def athrow(self, *error: Any) -> Any:
+        return await (await self._start()).athrow(*error)
+
+    async def aclose(self) -> None:
+        self._closed = True
+        for result in self._result:
+            closing = result.aclose() if hasattr(result, "aclose") else result.close()
+            if inspect.isawaitable(closing):
+                await closing
+
+    def __getattr__(self, name: str) -> Any:
+        if not name.startswith("_") and self._result:
+            return getattr(self._result[0], name)
+        if name == "close":
+            return self.aclose
+        raise AttributeError(f"{name!r} is not available before the result is awaited, entered or iterated")

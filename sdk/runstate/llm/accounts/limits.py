@@ -14,7 +14,7 @@ from runstate._core.session.session import Space
 from runstate._core.values import money
 from runstate.config.units import Amount, check_count
 from runstate.errors import ConfigError
-from runstate.limits.billing.budget_settings import declared_budget_settings, parse_budget
+from runstate.limits.budget_settings import declared_budget_settings, parse_budget
 from runstate.llm.accounts.stored_limits import read_stored
 from runstate.llm.pricing.model_names import find_entry
 from runstate.runs.spending import note_declared

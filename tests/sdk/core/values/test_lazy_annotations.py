@@ -11,7 +11,7 @@ import pytest
 
 from runstate._core.identity.keys import work_key
 from runstate._core.values.codec import input_codec, result_codec
-from runstate.limits.calls.declared import Returns, declared_result
+from runstate.limits.calls.wrapper import Returns, declared_result
 from runstate.limits.once.call_keys import KeyMaker
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from runstate import (
     use,
 )
 from runstate.handles import budgets
-from runstate.limits.billing.budget_settings import parse_budget
+from runstate.limits.budget_settings import parse_budget
 from runstate.runs import spending
 from runstate.testing import server
 from tests.sdk.support.fixtures import cases
