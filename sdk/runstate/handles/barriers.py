@@ -16,7 +16,7 @@ from typing import TypedDict, cast
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
-from runstate.runs.barriers import Barrier, arrive, create_barrier, wait_released
+from runstate.runs.timing import Barrier, arrive, create_barrier, wait_released
 
 TIMEOUT_MS = 60_000
 

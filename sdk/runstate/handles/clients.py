@@ -28,7 +28,7 @@ from runstate.handles.pools import BlockingPoolsAPI, PoolsAPI
 from runstate.handles.quotas import BlockingQuotasAPI, QuotasAPI
 from runstate.handles.scopes import BlockingScopeHandle, BlockingScopesAPI, ScopeHandle, ScopesAPI
 from runstate.handles.work_limits import BlockingWorkLimitsAPI, WorkLimitsAPI
-from runstate.runs.observing.event_log import EventsAPI
+from runstate.runs.events import EventsAPI
 from runstate.runs.status import BlockingDiagnosticsAPI, DiagnosticsAPI
 
 

@@ -31,8 +31,8 @@ from runstate.handles.pools import BlockingPoolRef, PoolRef
 from runstate.handles.quotas import AllowanceRef, BlockingAllowanceRef
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 from runstate.handles.timers import BlockingTimersAPI, TimersAPI
-from runstate.runs.named_runs import join_run
 from runstate.runs.purges import purge_ended, purge_run
+from runstate.runs.run import join_run
 from runstate.runs.status import ScopeStatus
 
 TAGS_MAX = 8

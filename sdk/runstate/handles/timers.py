@@ -21,7 +21,7 @@ from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate.config.units import Moment, to_rfc3339
 from runstate.errors import ConfigError
-from runstate.runs.timers import Timer, arm, change, disarm, wait_fired
+from runstate.runs.timing import Timer, arm, change_timer, disarm, wait_fired
 
 TIMEOUT_MS = 30_000
 
@@ -75,7 +75,7 @@ async def _status(space: Space, timer_id: str) -> TimerStatus:
 
 
 async def _cancel(space: Space, timer_id: str) -> TimerStatus:
-    return cast(TimerStatus, await change(space, timer_id, "cancel"))
+    return cast(TimerStatus, await change_timer(space, timer_id, "cancel"))
 
 
 class TimerHandle:

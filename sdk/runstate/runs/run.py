@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
@@ -34,115 +35,29 @@ from runstate._core.work.call_tracking import call_variable
 from runstate._core.work.context import RunContext, RunInfo, context
 from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled, job_in
 from runstate.config.units import Duration, parse_deadline
+from runstate.durable.state.refusing import failing_job
 from runstate.durable.state.routines import ROUTINE
 from runstate.errors import ConfigError, ConflictError, NonRetryableError, NotFoundError, RunstateError, StoppedError
-from runstate.runs.named_runs import join_run
 from runstate.runs.purges import is_missing_run, purge_run
 from runstate.runs.spending import read_run_total
 
 POLL_INTERVAL_SECONDS = 5.0
-GENERATED_KEY = "runstate:"  # begins the key that a durable job gives to a child without one
 WATCH_AFTER_SHARE = 0.2  # of that interval; the run is joined by then, and most calls have ended
+GENERATED_KEY = "runstate:"  # begins the key that a durable job gives to a child without one
+
+_ID_SHAPE = re.compile(r"scp_[0-9a-f]{20}")
 
 USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
-WORKER_RUN: ContextVar[Run | None] = ContextVar(
-    "runstate_worker_run", default=None
-)  # that the running job's worker serves
+WORKER_RUN: ContextVar[Run | None] = ContextVar("runstate_worker_run", default=None)  # served by the job's worker
 POOL_USE: ContextVar[Use[Any] | None] = ContextVar("runstate_pool_use", default=None)  # of the pool work's submitter
 
 logger = logging.getLogger("runstate")
 
 
-class Use[T]:
-    """Makes a run current for one `with` block, which yields `value`.
+class Verbs:
+    """Base class of the mixins that add verbs to `Runstate`."""
 
-    It is not a decorator, because that would end before an async function starts. A block that exits in another
-    `contextvars` context cannot reset the variable, so lookups skip it instead.
-    """
-
-    def __init__(self, run: Run, value: T) -> None:
-        self.run = run
-        self.outer: Use[Any] | None = None
-        self.exited_elsewhere = self._entered = False
-        self.has_exited = False
-        self._value = value
-
-    @property
-    def is_of_job(self) -> bool:
-        """Whether a worker has created it for a job, rather than the program."""
-        return self._value is None
-
-    def __enter__(self) -> T:
-        if self._entered:
-            raise ConfigError("use: its result covers one block; call use(run) again for each block")
-        self._entered = True
-        self.outer = USE.get()
-        self._token = USE.set(self)
-        self.run.space.session.has_requests = True
-        return self._value
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.has_exited = True
-        try:
-            USE.reset(self._token)
-        except ValueError:  # such as in the task that closes a dropped generator
-            self.exited_elsewhere = True
-            if kind is None or issubclass(kind, Exception):
-                report_once(
-                    "a `use` block ended in another context than it began in, so code after a `yield` in it, and the "
-                    "code that it yielded to, worked in the default run. Requests can then get each other's results "
-                    "and escape their budgets. If a web framework runs this generator, define it with `async def`."
-                )
-        del self._token  # it refers to the context
-
-
-def outlives_job() -> bool:
-    """Return whether the caller is work in a thread pool that has left its job. The job's run may end at any time."""
-    job = POOL_JOB.get()
-    if job is None or job is not JOB.get() or not is_settled(job) or ROUTINE.get() is not None:
-        return False
-    return USE.get() is POOL_USE.get()
-
-
-def used_run() -> Run | None:
-    """Return the run of the innermost `use`, or None."""
-    use = None if outlives_job() else USE.get()
-    while use is not None and use.exited_elsewhere:
-        use = use.outer
-    return None if use is None else use.run
-
-
-async def refuse_to_end_others(job: JobContext, run_id: str, verb: str) -> None:
-    """Raise NonRetryableError if this is the run of the job's worker, and its end would cancel other requests."""
-    if (served := WORKER_RUN.get()) is None or run_id != served.known_id:
-        return
-    query = {"exceptTaskId": job.delivery.message["taskId"]}
-    if (await job.delivery.space.request("GET", f"/scopes/{run_id}/keyed-tasks", query=query)).body["hasUnfinished"]:
-        raise NonRetryableError(
-            f"failed to {verb} run {run_id}: the worker serves that run, and its child runs have unfinished jobs, "
-            "which may be other customers'. To end only this job's request, send the job under `use`. To end them "
-            "all, do so outside a handler."
-        )
-
-
-def run_info(fields: Mapping[str, Any]) -> RunInfo:
-    """Return the identity of a run in a response."""
-    return RunInfo(fields["id"], fields["name"] or "", fields.get("key"), fields.get("tags", {}))
-
-
-class _CachedRun:
-    """The identity of a joined run, and the flag that is set when it ends."""
-
-    def __init__(self) -> None:
-        self.joined = SingleFlightCache()
-        self.info: RunInfo | None = None
-        self.flag = Flag()
-        self.end_requested = False
-
-    def note_state(self, effective: str | None) -> None:
-        """Set the flag unless the run is active. None means that the run has been purged."""
-        if effective != "ACTIVE":
-            self.flag.set(StoppedError("it has been purged" if effective is None else f"it is {effective.lower()}"))
+    _run: Run
 
 
 class Run:
@@ -499,10 +414,19 @@ class Run:
             cached.note_state(found["effective"])
 
 
-def _transient_id(parent: Run, key: str | None) -> str | None:
-    if key is None:
-        return secrets.token_hex(16)
-    return None if parent.transient_id is None else hash_args([parent.transient_id, key])
+class _CachedRun:
+    """The identity of a joined run, and the flag that is set when it ends."""
+
+    def __init__(self) -> None:
+        self.joined = SingleFlightCache()
+        self.info: RunInfo | None = None
+        self.flag = Flag()
+        self.end_requested = False
+
+    def note_state(self, effective: str | None) -> None:
+        """Set the flag unless the run is active. None means that the run has been purged."""
+        if effective != "ACTIVE":
+            self.flag.set(StoppedError("it has been purged" if effective is None else f"it is {effective.lower()}"))
 
 
 class _Borrowed(Run):
@@ -525,7 +449,110 @@ class _Borrowed(Run):
         return self._origin.monitor()
 
 
-class Verbs:
-    """Base class of the mixins that add verbs to `Runstate`."""
+def _transient_id(parent: Run, key: str | None) -> str | None:
+    if key is None:
+        return secrets.token_hex(16)
+    return None if parent.transient_id is None else hash_args([parent.transient_id, key])
 
-    _run: Run
+
+def run_info(fields: Mapping[str, Any]) -> RunInfo:
+    """Return the identity of a run in a response."""
+    return RunInfo(fields["id"], fields["name"] or "", fields.get("key"), fields.get("tags", {}))
+
+
+async def join_run(space: Space, name: str, deadline: str | None) -> Mapping[str, Any]:
+    """Join or create the run with this name. Raises ConfigError if a new run's name is the ID of another."""
+    if _ID_SHAPE.fullmatch(name) and await _exists(space, name) and not await _is_name_in_use(space, name):
+        raise failing_job(f"run: {name!r} is the ID of a run, not a name. To open that run, call run(id={name!r}).")
+    return (await space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))).body
+
+
+async def _exists(space: Space, run_id: str) -> bool:
+    try:
+        await space.request("GET", f"/scopes/{run_id}")
+    except NotFoundError:
+        return False
+    return True
+
+
+async def _is_name_in_use(space: Space, name: str) -> bool:
+    query = {"name": name, "effective": "ACTIVE"}
+    while True:
+        page = (await space.request("GET", "/scopes", query=query)).body
+        if any(run["parentId"] is None for run in page["scopes"]):
+            return True
+        if page["nextCursor"] is None:
+            return False
+        query["cursor"] = page["nextCursor"]
+
+
+async def refuse_to_end_others(job: JobContext, run_id: str, verb: str) -> None:
+    """Raise NonRetryableError if this is the run of the job's worker, and its end would cancel other requests."""
+    if (served := WORKER_RUN.get()) is None or run_id != served.known_id:
+        return
+    query = {"exceptTaskId": job.delivery.message["taskId"]}
+    if (await job.delivery.space.request("GET", f"/scopes/{run_id}/keyed-tasks", query=query)).body["hasUnfinished"]:
+        raise NonRetryableError(
+            f"failed to {verb} run {run_id}: the worker serves that run, and its child runs have unfinished jobs, "
+            "which may be other customers'. To end only this job's request, send the job under `use`. To end them "
+            "all, do so outside a handler."
+        )
+
+
+class Use[T]:
+    """Makes a run current for one `with` block, which yields `value`.
+
+    It is not a decorator, because that would end before an async function starts. A block that exits in another
+    `contextvars` context cannot reset the variable, so lookups skip it instead.
+    """
+
+    def __init__(self, run: Run, value: T) -> None:
+        self.run = run
+        self.outer: Use[Any] | None = None
+        self.exited_elsewhere = self._entered = False
+        self.has_exited = False
+        self._value = value
+
+    @property
+    def is_of_job(self) -> bool:
+        """Whether a worker has created it for a job, rather than the program."""
+        return self._value is None
+
+    def __enter__(self) -> T:
+        if self._entered:
+            raise ConfigError("use: its result covers one block; call use(run) again for each block")
+        self._entered = True
+        self.outer = USE.get()
+        self._token = USE.set(self)
+        self.run.space.session.has_requests = True
+        return self._value
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.has_exited = True
+        try:
+            USE.reset(self._token)
+        except ValueError:  # such as in the task that closes a dropped generator
+            self.exited_elsewhere = True
+            if kind is None or issubclass(kind, Exception):
+                report_once(
+                    "a `use` block ended in another context than it began in, so code after a `yield` in it, and the "
+                    "code that it yielded to, worked in the default run. Requests can then get each other's results "
+                    "and escape their budgets. If a web framework runs this generator, define it with `async def`."
+                )
+        del self._token  # it refers to the context
+
+
+def used_run() -> Run | None:
+    """Return the run of the innermost `use`, or None."""
+    use = None if outlives_job() else USE.get()
+    while use is not None and use.exited_elsewhere:
+        use = use.outer
+    return None if use is None else use.run
+
+
+def outlives_job() -> bool:
+    """Return whether the caller is work in a thread pool that has left its job. The job's run may end at any time."""
+    job = POOL_JOB.get()
+    if job is None or job is not JOB.get() or not is_settled(job) or ROUTINE.get() is not None:
+        return False
+    return USE.get() is POOL_USE.get()

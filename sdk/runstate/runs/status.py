@@ -1,4 +1,4 @@
-"""Diagnostics show which workers hold leases, which clients are waiting, and why.
+"""The status of a run, and diagnostics: which workers hold leases, which clients are waiting, and why.
 
 The results are for monitoring and debugging. They can be out of date when they arrive, so do not use them to
 coordinate.
@@ -7,11 +7,108 @@ coordinate.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, TypedDict, cast
 
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import quote_segment
+from runstate.errors import AuthError
+from runstate.runs.run import Run
+
+_STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}
+_WAITER_FIELDS = ("waiting", "waitingAllowances", "waitingClaims", "waitingBudgets")
+
+
+@dataclass(frozen=True)
+class RunState:
+    """The state of a run.
+
+    Attributes:
+        state: `"running"`, `"stopped"`, `"finished"` or `"expired"`. A run also ends when an ancestor ends.
+        deadline: When the run expires, or `None`.
+    """
+
+    id: str
+    name: str
+    state: str
+    deadline: datetime | None
+
+
+@dataclass(frozen=True)
+class WorkerStatus:
+    """A worker that holds leases in a run.
+
+    Attributes:
+        worker: The worker's name.
+        holding: The number of leases that it holds.
+        lease_expires_at: When its first lease expires unless it is renewed.
+    """
+
+    worker: str
+    holding: int
+    lease_expires_at: datetime | None
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """A client in a wait queue.
+
+    Attributes:
+        kind: `"slots"`, `"limit"`, `"budget"` or `"claim"`.
+        name: The name of the pool, quota or budget, or the claim's key.
+        units: The number of units requested, or 1 for a budget or claim.
+    """
+
+    kind: str
+    name: str
+    units: int
+
+
+@dataclass(frozen=True)
+class RunStatus:
+    """The result of `runstate.status()`. Both lists are empty if the API key lacks the `read` permission.
+
+    Attributes:
+        run: The run's state.
+        workers: The workers that hold leases in the run or its descendants.
+        waiting: The clients that are waiting in the run or its descendants.
+    """
+
+    run: RunState
+    workers: list[WorkerStatus]
+    waiting: list[Waiting]
+
+
+async def read_status(run: Run) -> RunStatus:
+    """Return the result of the `status` verb. Runs on the private loop."""
+    info = await run.info()
+    workers: list[WorkerStatus] = []
+    waiting: list[Waiting] = []
+    try:
+        found = await fetch_run_details(run.space, info.id)
+    except AuthError:
+        scope = (await run.space.request("GET", f"/scopes/{info.id}")).body
+    else:
+        scope = dict(found["run"])
+        workers = [
+            WorkerStatus(worker["holder"], len(worker["keys"]), datetime.fromisoformat(worker["earliestLeaseExpiry"]))
+            for worker in found["workers"]
+        ]
+        waiting = _waiting(found)
+    deadline = None if scope["deadline"] is None else datetime.fromisoformat(scope["deadline"])
+    state = RunState(info.id, scope["name"] or info.name, _STATES[scope["effective"]], deadline)
+    return RunStatus(state, workers, waiting)
+
+
+def _waiting(found: RunDetails) -> list[Waiting]:
+    return [
+        *(Waiting("slots", waiter["permit"], waiter["units"]) for waiter in found["waiting"]),
+        *(Waiting("limit", waiter["allowance"], waiter["units"]) for waiter in found["waitingAllowances"]),
+        *(Waiting("claim", waiter["key"], 1) for waiter in found["waitingClaims"]),
+        *(Waiting("budget", waiter["budget"], 1) for waiter in found["waitingBudgets"]),
+    ]
 
 
 class _OptionalScopeFields(TypedDict, total=False):
@@ -106,41 +203,6 @@ class Explanation(TypedDict):
     reasons: list[dict[str, Any]]
 
 
-_WAITER_FIELDS = ("waiting", "waitingAllowances", "waitingClaims", "waitingBudgets")
-
-
-async def fetch_run_details(space: Space, scope_id: str) -> RunDetails:
-    """Fetch all pages of a run's diagnostics and merge them."""
-    pages = await _fetch_pages(space, f"/ops/runs/{quote_segment(scope_id)}")
-    workers: dict[str, Worker] = {}
-    for worker in (worker for page in pages for worker in page["workers"]):
-        merged = workers.setdefault(worker["holder"], {**worker, "keys": [], "holds": []})  # type: ignore[typeddict-item]
-        merged["keys"] += worker["keys"]
-        merged["holds"] += worker["holds"]
-        merged["earliestLeaseExpiry"] = min(merged["earliestLeaseExpiry"], worker["earliestLeaseExpiry"])
-    last = {"run": pages[-1]["run"], "tasks": pages[-1]["tasks"]}
-    return cast(RunDetails, {**last, "workers": list(workers.values()), **_merge_waiters(pages)})
-
-
-async def _waits(space: Space) -> Waits:
-    return cast(Waits, _merge_waiters(await _fetch_pages(space, "/ops/waits")))
-
-
-async def _explain(space: Space, thing_id: str) -> Explanation:
-    return cast(Explanation, (await space.request("GET", f"/ops/explain/{quote_segment(thing_id)}")).body)
-
-
-async def _fetch_pages(space: Space, path: str) -> Sequence[Mapping[str, Any]]:
-    pages = [(await space.request("GET", path)).body]
-    while pages[-1].get("nextCursor"):
-        pages.append((await space.request("GET", path, query={"cursor": pages[-1]["nextCursor"]})).body)
-    return pages
-
-
-def _merge_waiters(pages: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
-    return {field: [waiter for page in pages for waiter in page.get(field, ())] for field in _WAITER_FIELDS}
-
-
 class DiagnosticsAPI:
     """Inspects a space. Available as `rs.diagnostics`. Requires an API key with the `read` permission."""
 
@@ -175,3 +237,35 @@ class BlockingDiagnosticsAPI(Blocking[DiagnosticsAPI]):
     workers = blocking(DiagnosticsAPI.workers)
     waits = blocking(DiagnosticsAPI.waits)
     explain = blocking(DiagnosticsAPI.explain)
+
+
+async def fetch_run_details(space: Space, scope_id: str) -> RunDetails:
+    """Fetch all pages of a run's diagnostics and merge them."""
+    pages = await _fetch_pages(space, f"/ops/runs/{quote_segment(scope_id)}")
+    workers: dict[str, Worker] = {}
+    for worker in (worker for page in pages for worker in page["workers"]):
+        merged = workers.setdefault(worker["holder"], {**worker, "keys": [], "holds": []})  # type: ignore[typeddict-item]
+        merged["keys"] += worker["keys"]
+        merged["holds"] += worker["holds"]
+        merged["earliestLeaseExpiry"] = min(merged["earliestLeaseExpiry"], worker["earliestLeaseExpiry"])
+    last = {"run": pages[-1]["run"], "tasks": pages[-1]["tasks"]}
+    return cast(RunDetails, {**last, "workers": list(workers.values()), **_merge_waiters(pages)})
+
+
+async def _waits(space: Space) -> Waits:
+    return cast(Waits, _merge_waiters(await _fetch_pages(space, "/ops/waits")))
+
+
+async def _explain(space: Space, thing_id: str) -> Explanation:
+    return cast(Explanation, (await space.request("GET", f"/ops/explain/{quote_segment(thing_id)}")).body)
+
+
+async def _fetch_pages(space: Space, path: str) -> Sequence[Mapping[str, Any]]:
+    pages = [(await space.request("GET", path)).body]
+    while pages[-1].get("nextCursor"):
+        pages.append((await space.request("GET", path, query={"cursor": pages[-1]["nextCursor"]})).body)
+    return pages
+
+
+def _merge_waiters(pages: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    return {field: [waiter for page in pages for waiter in page.get(field, ())] for field in _WAITER_FIELDS}

@@ -47,9 +47,8 @@ from runstate.limits.calls.wrapper import check_function, wrap_function
 from runstate.limits.once import frameworks
 from runstate.limits.once.call_keys import CallKey, KeyMaker
 from runstate.limits.once.held_keys import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
-from runstate.runs.implicit_steps import current_facts, unless_recorded
+from runstate.runs.implicit_steps import current_facts, home_of, unless_recorded
 from runstate.runs.owners import require_run
-from runstate.runs.placement import home_of
 from runstate.runs.run import Run, used_run
 
 ATTEMPTS = 3

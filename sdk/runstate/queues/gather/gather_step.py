@@ -25,7 +25,7 @@ from runstate.errors import NonRetryableError, NotFoundError, TaskFailedError
 from runstate.queues.gather.gather import GatherCall
 from runstate.queues.gather.gather_group import PAGE_SIZE
 from runstate.queues.jobs.job import Job, JobCodecs, Task, job_result
-from runstate.runs.placement import Placement, place
+from runstate.runs.implicit_steps import Placement, place
 from runstate.runs.run import Run
 
 

@@ -54,8 +54,8 @@ from runstate.queues.jobs.offers import offer_at_once
 from runstate.queues.jobs.question_rows import Row, list_questions
 from runstate.queues.jobs.undo_waits import is_undoing, wait_for_undo
 from runstate.queues.jobs.within import Within
+from runstate.runs.events import RunEvent, run_event
 from runstate.runs.implicit_steps import Sending
-from runstate.runs.observing.events import RunEvent, run_event
 from runstate.runs.run import Run, used_run
 from runstate.streams.choices import UNSTREAMED
 from runstate.streams.pieces import Piece, aiterate, extras, iterate

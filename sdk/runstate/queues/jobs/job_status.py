@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from runstate._core.identity.keys import OMIT_NONE
 from runstate.errors import ConfigError
-from runstate.runs.observing.events import RunEvent, last_event
+from runstate.runs.events import RunEvent, last_event
 
 HANDLER_ERROR_PREFIX = "handler_error: "  # the cluster prepends this to a handler's error in a failure reason
 

@@ -11,8 +11,8 @@ from runstate.config.units import check_count
 from runstate.errors import ConfigError
 from runstate.queues.jobs.job import Job, JobCodecs, Locate, Task
 from runstate.queues.jobs.job_status import parse_waits
+from runstate.runs.events import RunEvent, last_event
 from runstate.runs.implicit_steps import Sending
-from runstate.runs.observing.events import RunEvent, last_event
 
 R = TypeVar("R")
 

@@ -1,1 +1,0 @@
-"""The events and the state of runs."""
