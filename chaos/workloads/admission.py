@@ -14,8 +14,8 @@ from chaos.workloads import budget, pool, quota
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker, format_cents
 from runstate import TimeoutError
+from runstate.handles.budgets import BudgetReservation
 from runstate.handles.mailboxes import MailboxRef
-from runstate.handles.reservations import BudgetReservation
 
 QUEUE, POOL, QUOTA, BUDGET, WORK_LIMIT = "pages", "tabs", "fetches", "crawl", "crawling"
 SLOTS, UNITS, WINDOW_SECONDS, OUTSTANDING = 2, 20, 4, 3

@@ -11,7 +11,7 @@ from chaos.harness.concurrency import NEVER_NS, Hold, peak_units
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import CAPS_BUDGET_PREFIX, HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX, Worker, format_cents
 from runstate import BudgetExceededError
-from runstate.handles.reservations import BudgetReservation
+from runstate.handles.budgets import BudgetReservation
 
 LIMIT_MINOR, RESERVED_MINOR = 500, 40
 

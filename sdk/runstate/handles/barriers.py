@@ -16,7 +16,7 @@ from typing import TypedDict, cast
 from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none, quote_segment
-from runstate.runs.timing import Barrier, arrive, create_barrier, wait_released
+from runstate.runs.timing import arrive, create_barrier, wait_released
 
 TIMEOUT_MS = 60_000
 
@@ -44,8 +44,29 @@ class BarrierStatus(_BarrierFields, total=False):
     name: str
 
 
-def _as_status(barrier: Barrier) -> BarrierStatus:
-    return cast(BarrierStatus, barrier)
+class BarriersAPI:
+    """Creates and looks up the barriers of a run. Available as `run.barriers`."""
+
+    def __init__(self, space: Space, scope_id: str) -> None:
+        self._space = space
+        self.scope_id = scope_id
+
+    async def create(self, *, target: int, name: str | None = None) -> BarrierHandle:
+        """Create a barrier, or return the existing one with the same name.
+
+        Args:
+            target: The number of arrivals that releases the barrier, from 1 to 100,000.
+            name: A name that is unique in the run. Without one, every call creates a new barrier.
+
+        Raises:
+            ConflictError: A barrier with this name exists with a different `target`.
+        """
+        barrier = await run_call(create_barrier(self._space, self.scope_id, name, target))
+        return BarrierHandle(self._space, barrier["id"])
+
+    def get(self, barrier_id: str) -> BarrierHandle:
+        """Return a handle for the barrier with this ID, without sending a request."""
+        return BarrierHandle(self._space, barrier_id)
 
 
 class BarrierHandle:
@@ -70,7 +91,7 @@ class BarrierHandle:
             ConflictError: The barrier was already released (code `BARRIER_RELEASED`).
             BarrierCancelledError: The run has ended.
         """
-        return await run_call(self._arrive(key, epoch))
+        return cast(BarrierStatus, await run_call(arrive(self._space, self.id, key, epoch)))
 
     async def wait(self, *, timeout_ms: float = TIMEOUT_MS, epoch: int | None = None) -> BarrierStatus:
         """Wait until the barrier is released, and return its status.
@@ -101,19 +122,16 @@ class BarrierHandle:
         """
         return await run_call(self._reset(epoch))
 
-    async def _arrive(self, key: str, epoch: int | None) -> BarrierStatus:
-        return _as_status(await arrive(self._space, self.id, key, epoch))
-
     async def _wait(self, timeout_ms: float, epoch: int | None) -> BarrierStatus:
         until = asyncio.get_running_loop().time() + timeout_ms / 1000
-        return _as_status(await wait_released(self._space, self.id, epoch, until))
+        return cast(BarrierStatus, await wait_released(self._space, self.id, epoch, until))
 
     async def _fetch_status(self) -> BarrierStatus:
-        return _as_status((await self._space.request("GET", f"/barriers/{quote_segment(self.id)}")).body)
+        return cast(BarrierStatus, (await self._space.request("GET", f"/barriers/{quote_segment(self.id)}")).body)
 
     async def _reset(self, epoch: int | None) -> BarrierStatus:
         path = f"/barriers/{quote_segment(self.id)}/reset"
-        return _as_status((await self._space.request("POST", path, drop_none(epoch=epoch))).body)
+        return cast(BarrierStatus, (await self._space.request("POST", path, drop_none(epoch=epoch))).body)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id}>"
@@ -128,31 +146,6 @@ class BlockingBarrierHandle(Blocking[BarrierHandle]):
     wait = blocking(BarrierHandle.wait)
     status = blocking(BarrierHandle.status)
     reset = blocking(BarrierHandle.reset)
-
-
-class BarriersAPI:
-    """Creates and looks up the barriers of a run. Available as `run.barriers`."""
-
-    def __init__(self, space: Space, scope_id: str) -> None:
-        self._space = space
-        self.scope_id = scope_id
-
-    async def create(self, *, target: int, name: str | None = None) -> BarrierHandle:
-        """Create a barrier, or return the existing one with the same name.
-
-        Args:
-            target: The number of arrivals that releases the barrier, from 1 to 100,000.
-            name: A name that is unique in the run. Without one, every call creates a new barrier.
-
-        Raises:
-            ConflictError: A barrier with this name exists with a different `target`.
-        """
-        barrier = await run_call(create_barrier(self._space, self.scope_id, name, target))
-        return BarrierHandle(self._space, barrier["id"])
-
-    def get(self, barrier_id: str) -> BarrierHandle:
-        """Return a handle for the barrier with this ID, without sending a request."""
-        return BarrierHandle(self._space, barrier_id)
 
 
 class BlockingBarriersAPI(Blocking[BarriersAPI]):

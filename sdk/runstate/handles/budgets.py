@@ -35,15 +35,15 @@ from runstate._core.runtime.loop import private_loop
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate._core.values import money
-from runstate.config.units import Amount, Moment, check_count, to_rfc3339
+from runstate.config.units import Amount, Moment, check_count, from_minor, to_rfc3339
 from runstate.errors import ConfigError, NotFoundError
-from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
 from runstate.limits import reservations
 from runstate.limits.budget_settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
 from runstate.runs import spending
 
 KeyOrder = Literal["key", "spent"]
 ReportPeriod = Literal["current", "previous", "all"]
+_ReserveResult = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget and the reserve response
 
 KEYS_PAGE = 1000
 
@@ -218,53 +218,40 @@ class SpendingReport(_Incomplete):
     rows: list[SpendingRow]
 
 
-async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> BudgetSettings:
-    return cast(BudgetSettings, await put_by_name(space, "budgets", name, settings))
+class Settled(TypedDict):
+    """The result of `BudgetReservation.settle`.
+
+    Amounts are exact and in major units. The `*Minor` fields give them in minor units, rounded up.
+
+    Attributes:
+        state: The reservation's new state.
+        charged: The part of the amount that was charged.
+        uncharged: The part that was not charged, because it exceeded the budget's limit.
+        remaining: The amount that is still reserved.
+    """
+
+    reservationId: str
+    state: str
+    chargedMinor: str
+    unchargedMinor: str
+    remainingMinor: str
+    charged: str
+    uncharged: str
+    remaining: str
 
 
-async def _update(
-    space: Space, name: str, key: Key, limit: Amount | None, per: BudgetPeriod | None, warn_at: Amount | None
-) -> BudgetSettings | BudgetKey:
-    if key is not OMITTED:
-        if limit is None or per is not None or warn_at is not None:
-            raise ConfigError("key= takes limit= and nothing else, because all keys share per= and warn_at=")
-        return await _set_key_limit(space, name, key, limit)
-    resource_settings.require_changes("budgets", name, drop_none(limit=limit, per=per, warn_at=warn_at))
-    budget = await resource_settings.find(space, "budgets", name)
-    changes = budget_changes(budget, limit, per, warn_at)
-    return cast(BudgetSettings, await resource_settings.patch(space, "budgets", budget, changes))
+class Voided(TypedDict):
+    """The result of `BudgetReservation.void`.
 
+    Attributes:
+        released: The exact amount that became available again, in major units.
+        releasedMinor: The same amount in minor units, rounded up.
+    """
 
-async def _set_key_limit(space: Space, name: str, key: Key, limit: Amount | None) -> BudgetKey:
-    text = parse_key(key)
-    budget = await resource_settings.find(space, "budgets", name)
-    _check_split(budget, text)
-    body = {"key": text, "limitMinor": None if limit is None else limit_minor(limit, budget["scale"])}
-    return cast(BudgetKey, (await space.request("POST", f"/budgets/{budget['id']}/key-limit", body)).body)
-
-
-async def _keys(space: Space, name: str, order: KeyOrder, limit: int | None, at_cap: bool) -> list[BudgetKey]:
-    if order not in ("key", "spent"):
-        raise ConfigError(f"order: must be 'key' or 'spent', not {order!r:.80}")
-    wanted = math.inf if limit is None else check_count(limit, "limit")
-    budget = await resource_settings.find(space, "budgets", name)
-    _check_split(budget)
-    rows: dict[str, BudgetKey] = {}  # a key whose spending changes can appear on two pages
-    cursor, filters = None, {"atCap": "true" if at_cap else None}
-    while True:
-        query = {"order": order, "limit": min(wanted - len(rows), KEYS_PAGE), "cursor": cursor}
-        page = (await space.request("GET", f"/budgets/{budget['id']}/keys", query=query | filters)).body
-        rows |= {row["key"]: row for row in page["keys"]}
-        if (cursor := page["nextCursor"]) is None or len(rows) >= wanted:
-            return list(rows.values())
-
-
-def _check_split(budget: Resource, key: str | None = None) -> None:
-    name = budget["name"]
-    if not is_split(budget):
-        raise ConfigError(f"budget {name!r} has no keys, because it was created without per='run' or by=")
-    if key is not None and budget.get("perRun") and not key.startswith("scp_"):
-        raise ConfigError(f"key: the keys of budget {name!r} are run IDs, not {key!r:.80}; pass the run's run_id()")
+    reservationId: str
+    state: str
+    releasedMinor: str
+    released: str
 
 
 class BudgetsAPI:
@@ -388,37 +375,53 @@ class BudgetsAPI:
         await run_call(resource_settings.delete(self._space, "budgets", name))
 
 
-class BlockingBudgetsAPI(Blocking[BudgetsAPI]):
-    """Blocking version of `BudgetsAPI`."""
-
-    ensure = blocking(BudgetsAPI.ensure)
-    reset_limit = blocking(BudgetsAPI.reset_limit)
-    keys = blocking(BudgetsAPI.keys)
-    spending = blocking(BudgetsAPI.spending)
-    delete = blocking(BudgetsAPI.delete)
-
-    if TYPE_CHECKING:  # the type of `blocking` cannot carry overloads
-
-        @overload
-        def update(
-            self,
-            name: str,
-            *,
-            limit: Amount | None = None,
-            per: BudgetPeriod | None = None,
-            warn_at: Amount | None = None,
-        ) -> BudgetSettings: ...
-
-        @overload
-        def update(self, name: str, *, key: Key, limit: Amount) -> BudgetKey: ...
-
-        def update(self, name: str, **changes: Any) -> Any: ...
-
-    else:
-        update = blocking(BudgetsAPI.update)
+async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> BudgetSettings:
+    return cast(BudgetSettings, await put_by_name(space, "budgets", name, settings))
 
 
-_ReserveResult = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget and the reserve response
+async def _update(
+    space: Space, name: str, key: Key, limit: Amount | None, per: BudgetPeriod | None, warn_at: Amount | None
+) -> BudgetSettings | BudgetKey:
+    if key is not OMITTED:
+        if limit is None or per is not None or warn_at is not None:
+            raise ConfigError("key= takes limit= and nothing else, because all keys share per= and warn_at=")
+        return await _set_key_limit(space, name, key, limit)
+    resource_settings.require_changes("budgets", name, drop_none(limit=limit, per=per, warn_at=warn_at))
+    budget = await resource_settings.find(space, "budgets", name)
+    changes = budget_changes(budget, limit, per, warn_at)
+    return cast(BudgetSettings, await resource_settings.patch(space, "budgets", budget, changes))
+
+
+async def _set_key_limit(space: Space, name: str, key: Key, limit: Amount | None) -> BudgetKey:
+    text = parse_key(key)
+    budget = await resource_settings.find(space, "budgets", name)
+    _check_split(budget, text)
+    body = {"key": text, "limitMinor": None if limit is None else limit_minor(limit, budget["scale"])}
+    return cast(BudgetKey, (await space.request("POST", f"/budgets/{budget['id']}/key-limit", body)).body)
+
+
+async def _keys(space: Space, name: str, order: KeyOrder, limit: int | None, at_cap: bool) -> list[BudgetKey]:
+    if order not in ("key", "spent"):
+        raise ConfigError(f"order: must be 'key' or 'spent', not {order!r:.80}")
+    wanted = math.inf if limit is None else check_count(limit, "limit")
+    budget = await resource_settings.find(space, "budgets", name)
+    _check_split(budget)
+    rows: dict[str, BudgetKey] = {}  # a key whose spending changes can appear on two pages
+    cursor, filters = None, {"atCap": "true" if at_cap else None}
+    while True:
+        query = {"order": order, "limit": min(wanted - len(rows), KEYS_PAGE), "cursor": cursor}
+        page = (await space.request("GET", f"/budgets/{budget['id']}/keys", query=query | filters)).body
+        rows |= {row["key"]: row for row in page["keys"]}
+        if (cursor := page["nextCursor"]) is None or len(rows) >= wanted:
+            return list(rows.values())
+
+
+def _check_split(budget: Resource, key: str | None = None) -> None:
+    name = budget["name"]
+    if not is_split(budget):
+        raise ConfigError(f"budget {name!r} has no keys, because it was created without per='run' or by=")
+    if key is not None and budget.get("perRun") and not key.startswith("scp_"):
+        raise ConfigError(f"key: the keys of budget {name!r} are run IDs, not {key!r:.80}; pass the run's run_id()")
 
 
 class BudgetRef:
@@ -496,6 +499,128 @@ class BudgetRef:
             if row["id"] == reservation_id:
                 return await get_by_name(self._space, "budgets", self.name), {**row, "reservationId": reservation_id}
         raise NotFoundError(f"budget {self.name!r} lists no reservation {reservation_id!r}; check the budget's name")
+
+
+class BudgetReservation:
+    """Money reserved from a budget. The attributes reflect this handle's last request.
+
+    Attributes:
+        id: The reservation's ID.
+        reserved_minor: The amount that is still reserved, in minor units.
+        state: `ACTIVE`, `SETTLED`, `VOIDED`, or `RELEASED` if it expired.
+    """
+
+    def __init__(self, space: Space, budget: Mapping[str, Any], response: Mapping[str, Any]) -> None:
+        self._space = space.pin()
+        self._budget = budget
+        self.id: str = response["reservationId"]
+        self.reserved_minor: str = response["reservedMinor"]
+        self._reserved: str = response["reserved"]
+        self.state: str = response["state"]
+
+    @property
+    def reserved(self) -> str:
+        """The exact amount that is still reserved, in major units, as of this handle's last request."""
+        return self._reserved
+
+    async def settle(
+        self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False
+    ) -> Settled:
+        """Charge an amount to the reservation. Any remainder stays reserved, unless `final` is true.
+
+        Args:
+            amount: The cost in major units. Charging the whole reserved amount ends the reservation.
+            usage_key: An idempotency key for this charge. Settling again with the same key charges nothing more.
+            allow_overrun: Whether to charge more than is reserved, up to the budget's limit.
+            final: Charge the full amount and release the remainder. This works even above the limit or after the
+                reservation has expired.
+
+        Raises:
+            ConflictError: The reservation has ended, or `amount` exceeds what is reserved, and the options do not allow
+                that.
+            ConfigError: `amount` is invalid.
+        """
+        return await run_call(self._settle(amount, usage_key, allow_overrun, final), shield=True)
+
+    async def void(self, *, usage_key: str) -> Voided:
+        """Release the amount that is still reserved, and end the reservation.
+
+        Args:
+            usage_key: An idempotency key for this release.
+
+        Raises:
+            ConflictError: The reservation has already ended.
+        """
+        return await run_call(self._void(usage_key), shield=True)
+
+    async def _settle(self, amount: Amount, usage_key: str, allow_overrun: bool, final: bool) -> Settled:
+        exact = money.parse(amount, "amount")
+        body: dict[str, Any] = {"amount": money.text(exact), "workKey": usage_key, "allowOverrun": allow_overrun}
+        if final:
+            body["final"] = True
+        settled = await self._post("settle", body)
+        self.reserved_minor, self._reserved = settled["remainingMinor"], settled["remaining"]
+        return cast(Settled, settled)
+
+    async def _void(self, usage_key: str) -> Voided:
+        voided = await self._post("void", {"workKey": usage_key})
+        self.reserved_minor, self._reserved = "0", from_minor("0", self._budget["scale"])
+        return cast(Voided, voided)
+
+    async def _post(self, action: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        path = f"/budgets/{self._budget['id']}/{action}"
+        response = (await self._space.request("POST", path, {"reservationId": self.id, **body})).body
+        self.state = response["state"]
+        return response
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id} of {self._budget['name']!r}: {self.reserved} {self.state.lower()}>"
+
+
+class BlockingBudgetsAPI(Blocking[BudgetsAPI]):
+    """Blocking version of `BudgetsAPI`."""
+
+    ensure = blocking(BudgetsAPI.ensure)
+    reset_limit = blocking(BudgetsAPI.reset_limit)
+    keys = blocking(BudgetsAPI.keys)
+    spending = blocking(BudgetsAPI.spending)
+    delete = blocking(BudgetsAPI.delete)
+
+    if TYPE_CHECKING:  # the type of `blocking` cannot carry overloads
+
+        @overload
+        def update(
+            self,
+            name: str,
+            *,
+            limit: Amount | None = None,
+            per: BudgetPeriod | None = None,
+            warn_at: Amount | None = None,
+        ) -> BudgetSettings: ...
+
+        @overload
+        def update(self, name: str, *, key: Key, limit: Amount) -> BudgetKey: ...
+
+        def update(self, name: str, **changes: Any) -> Any: ...
+
+    else:
+        update = blocking(BudgetsAPI.update)
+
+
+class BlockingBudgetReservation(Blocking[BudgetReservation]):
+    """Blocking version of `BudgetReservation`."""
+
+    id: str
+    reserved_minor: str
+    state: str
+
+    settle = blocking(BudgetReservation.settle)
+    void = blocking(BudgetReservation.void)
+
+    @property
+    def reserved(self) -> str:
+        """The amount that is still reserved. See `BudgetReservation.reserved`."""
+        return self._handle.reserved
 
 
 class BlockingBudgetRef(Blocking[BudgetRef]):

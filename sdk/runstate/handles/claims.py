@@ -36,34 +36,6 @@ from runstate.limits.acquire import (
 TIMEOUT_MS = DefaultTimeout(30_000)
 
 
-def claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
-    """Return the request that acquires a key."""
-
-    async def list_holders() -> list[tuple[Identity, Mapping[str, Any]]]:
-        rows = (await space.request("GET", "/claims", query={"scopeId": scope_id, "key": key})).body["claims"]
-        return [((row["claimId"], row["generation"]), row) for row in rows if row["state"] == "HELD"]
-
-    async def is_blocked_by_overdue() -> bool:
-        holders = await list_holders()
-        now = await space.cluster_time()
-        return any(is_overdue(row, now) for _, row in holders)
-
-    def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
-        return f"/claims/{quote_segment(key)}", (response["claimId"], response["generation"])
-
-    body, target = {"key": key, "scopeId": scope_id}, {"scopeId": scope_id, "claimKey": key}
-    return AcquireRequest(
-        f"claim {key!r}",
-        "/claims",
-        body,
-        "CLAIM_HELD",
-        locate,
-        list_holders,
-        target,
-        is_blocked_by_overdue=is_blocked_by_overdue,
-    )
-
-
 class Busy(TypedDict):
     """The result of `ClaimRef.try_acquire` when the key already has an owner."""
 
@@ -82,18 +54,6 @@ class BlockingAcquired(TypedDict):
 
     kind: Literal["acquired"]
     lease: BlockingClaimLease
-
-
-class ClaimLease(AsyncLease):
-    """The lease on an acquired claim.
-
-    Attributes:
-        key: The claimed key.
-    """
-
-    def __init__(self, acquisition: Acquisition) -> None:
-        super().__init__(acquisition)
-        self.key: str = acquisition.response["key"]
 
 
 class ClaimRef:
@@ -198,6 +158,46 @@ class ClaimRef:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._space, self.scope_id, self.key)
+
+
+def claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
+    """Return the request that acquires a key."""
+
+    async def list_holders() -> list[tuple[Identity, Mapping[str, Any]]]:
+        rows = (await space.request("GET", "/claims", query={"scopeId": scope_id, "key": key})).body["claims"]
+        return [((row["claimId"], row["generation"]), row) for row in rows if row["state"] == "HELD"]
+
+    async def is_blocked_by_overdue() -> bool:
+        holders = await list_holders()
+        now = await space.cluster_time()
+        return any(is_overdue(row, now) for _, row in holders)
+
+    def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
+        return f"/claims/{quote_segment(key)}", (response["claimId"], response["generation"])
+
+    body, target = {"key": key, "scopeId": scope_id}, {"scopeId": scope_id, "claimKey": key}
+    return AcquireRequest(
+        f"claim {key!r}",
+        "/claims",
+        body,
+        "CLAIM_HELD",
+        locate,
+        list_holders,
+        target,
+        is_blocked_by_overdue=is_blocked_by_overdue,
+    )
+
+
+class ClaimLease(AsyncLease):
+    """The lease on an acquired claim.
+
+    Attributes:
+        key: The claimed key.
+    """
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
+        self.key: str = acquisition.response["key"]
 
 
 class BlockingClaimLease(BlockingLease):

@@ -27,8 +27,7 @@ from runstate._core.waits.long_poll import poll_while
 from runstate._core.work.deliveries import mailbox_id
 from runstate.config.units import Moment, to_rfc3339
 from runstate.errors import TimeoutError
-from runstate.handles.requirements import TaskRequirements
-from runstate.handles.tasks import TIMEOUT_MS, BlockingTaskTicket, TaskTicket
+from runstate.handles.tasks import TIMEOUT_MS, BlockingTaskTicket, TaskRequirements, TaskTicket
 
 Condition = Literal["FIRST_ACCEPTED", "N_ACCEPTED", "ALL_TERMINAL"]
 
@@ -183,7 +182,7 @@ class GroupHandle:
         Raises:
             ConflictError: The task has not succeeded, or was already rejected.
         """
-        return await run_call(self._record_verdict(task_id, "accept"))
+        return await run_call(self._post(f"tasks/{quote_segment(task_id)}/accept"))
 
     async def reject(self, task_id: str) -> GroupStatus:
         """Reject a task's result, and return the group's status.
@@ -191,7 +190,7 @@ class GroupHandle:
         Raises:
             ConflictError: The task has not ended, or was already accepted.
         """
-        return await run_call(self._record_verdict(task_id, "reject"))
+        return await run_call(self._post(f"tasks/{quote_segment(task_id)}/reject"))
 
     async def join_task(self, task_id: str) -> GroupStatus:
         """Add an existing task to the group, and return the group's status. Finalizing the group does not cancel it."""
@@ -234,9 +233,6 @@ class GroupHandle:
 
     async def _post(self, action: str, **body: Any) -> GroupStatus:
         return cast(GroupStatus, (await self._space.request("POST", f"{self._path}/{action}", body)).body)
-
-    async def _record_verdict(self, task_id: str, verdict: str) -> GroupStatus:
-        return await self._post(f"tasks/{quote_segment(task_id)}/{verdict}")
 
     async def _fetch_status(self) -> GroupStatus:
         return cast(GroupStatus, (await self._space.request("GET", self._path)).body)

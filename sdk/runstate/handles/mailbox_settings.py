@@ -10,7 +10,7 @@ from runstate._core.runtime.blocking import Blocking, blocking, run_call
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate.errors import ConflictError
-from runstate.handles.requirements import TaskRequirements
+from runstate.handles.tasks import TaskRequirements
 
 Mode = Literal["WORK", "INBOX"]
 

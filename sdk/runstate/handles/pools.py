@@ -58,30 +58,6 @@ class BlockingAcquired(TypedDict):
     lease: BlockingPoolLease
 
 
-async def _ensure(space: Space, name: str, capacity: int) -> PoolSettings:
-    reply = await space.request("PUT", f"/permits/by-name/{quote_segment(name)}", {"units": capacity})
-    return cast(PoolSettings, reply.body)
-
-
-async def _update(space: Space, name: str, capacity: int) -> PoolSettings:
-    return cast(PoolSettings, await resource_settings.update(space, "permits", name, units=capacity))
-
-
-async def _acquire(
-    space: Space, scope_id: str, pool: ResourceRef, units: int, lease_seconds: int | None, wait: bool, timeout_ms: float
-) -> Acquisition:
-    return await pool.use(
-        space,
-        lambda found: acquire_slots(
-            space, scope_id, found, units, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms
-        ),
-    )
-
-
-async def _status(space: Space, pool: ResourceRef) -> PoolStatus:
-    return await pool.use(space, lambda found: pool_status(space, found))
-
-
 class PoolsAPI:
     """Creates, updates and deletes the pools of a space. Available as `rs.pools`."""
 
@@ -121,18 +97,13 @@ class PoolsAPI:
         await run_call(resource_settings.delete(self._space, "permits", name))
 
 
-class PoolLease(AsyncLease):
-    """The lease on acquired slots.
+async def _ensure(space: Space, name: str, capacity: int) -> PoolSettings:
+    reply = await space.request("PUT", f"/permits/by-name/{quote_segment(name)}", {"units": capacity})
+    return cast(PoolSettings, reply.body)
 
-    Attributes:
-        grant_id: The ID of the grant, as listed in the pool's status.
-        units: The number of slots held.
-    """
 
-    def __init__(self, acquisition: Acquisition) -> None:
-        super().__init__(acquisition)
-        self.grant_id: str = acquisition.response["grantId"]
-        self.units: int = acquisition.response["units"]
+async def _update(space: Space, name: str, capacity: int) -> PoolSettings:
+    return cast(PoolSettings, await resource_settings.update(space, "permits", name, units=capacity))
 
 
 class PoolRef:
@@ -236,6 +207,35 @@ class PoolRef:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._space, self.scope_id, self._pool)
+
+
+async def _acquire(
+    space: Space, scope_id: str, pool: ResourceRef, units: int, lease_seconds: int | None, wait: bool, timeout_ms: float
+) -> Acquisition:
+    return await pool.use(
+        space,
+        lambda found: acquire_slots(
+            space, scope_id, found, units, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms
+        ),
+    )
+
+
+async def _status(space: Space, pool: ResourceRef) -> PoolStatus:
+    return await pool.use(space, lambda found: pool_status(space, found))
+
+
+class PoolLease(AsyncLease):
+    """The lease on acquired slots.
+
+    Attributes:
+        grant_id: The ID of the grant, as listed in the pool's status.
+        units: The number of slots held.
+    """
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
+        self.grant_id: str = acquisition.response["grantId"]
+        self.units: int = acquisition.response["units"]
 
 
 class BlockingPoolsAPI(Blocking[PoolsAPI]):

@@ -25,7 +25,6 @@ from runstate.limits.limit import Consumption, Mode, take_now, wait_and_take
 
 TIMEOUT_MS = 30_000
 
-
 logger = logging.getLogger("runstate")
 
 
@@ -87,16 +86,6 @@ class Exhausted(TypedDict):
     kind: Literal["exhausted"]
 
 
-async def _ensure(space: Space, name: str, units: int, seconds: int, mode: Mode | None) -> QuotaSettings:
-    body = drop_none(unitsLimit=units, windowSeconds=seconds, mode=mode)
-    return cast(QuotaSettings, await put_by_name(space, "allowances", name, body))
-
-
-async def _update(space: Space, name: str, units: int | None, seconds: int | None, mode: Mode | None) -> QuotaSettings:
-    fields = {"unitsLimit": units, "windowSeconds": seconds, "mode": mode}
-    return cast(QuotaSettings, await resource_settings.update(space, "allowances", name, **fields))
-
-
 class QuotasAPI:
     """Creates, updates and deletes the quotas of a space. Available as `rs.quotas`."""
 
@@ -147,6 +136,16 @@ class QuotasAPI:
             NotFoundError: The quota does not exist.
         """
         await run_call(resource_settings.delete(self._space, "allowances", name))
+
+
+async def _ensure(space: Space, name: str, units: int, seconds: int, mode: Mode | None) -> QuotaSettings:
+    body = drop_none(unitsLimit=units, windowSeconds=seconds, mode=mode)
+    return cast(QuotaSettings, await put_by_name(space, "allowances", name, body))
+
+
+async def _update(space: Space, name: str, units: int | None, seconds: int | None, mode: Mode | None) -> QuotaSettings:
+    fields = {"unitsLimit": units, "windowSeconds": seconds, "mode": mode}
+    return cast(QuotaSettings, await resource_settings.update(space, "allowances", name, **fields))
 
 
 class AllowanceRef:

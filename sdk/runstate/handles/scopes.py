@@ -58,45 +58,6 @@ class PurgeResult(TypedDict):
     freedBytes: int
 
 
-async def _purge(space: Space, older_than: Duration) -> PurgeResult:
-    return cast(PurgeResult, await purge_ended(space, math.ceil(parse_duration(older_than, "older_than"))))
-
-
-def key_and_tags(key: Key | None, tags: Mapping[str, str] | None) -> dict[str, Any]:
-    """Return the request fields for a new run's `key` and `tags`. Raises ConfigError."""
-    if tags is not None and (not isinstance(tags, Mapping) or len(tags) > TAGS_MAX):
-        raise ConfigError(f"tags: must be a dict of at most {TAGS_MAX} names and values, not {tags!r:.80}")
-    for name, value in (tags or {}).items():
-        if not isinstance(name, str) or not _TAG_NAME.fullmatch(name):
-            raise ConfigError(f"tags: a name must have 1 to 64 letters, digits, '_', '.' or '-', not {name!r:.80}")
-        if not isinstance(value, str) or not 1 <= len(value) <= TAG_CHARACTERS:
-            raise ConfigError(
-                f"tags[{name!r}]: must be a string of 1 to {TAG_CHARACTERS} characters, not {value!r:.80}"
-            )
-    return drop_none(key=None if key is None else parse_key(key), tags=dict(tags) if tags else None)
-
-
-async def _create(
-    space: Space,
-    name: str | None,
-    parent_id: str | None,
-    deadline: Moment | None,
-    child_limit: int | None,
-    key: Key | None,
-    tags: Mapping[str, str] | None,
-) -> str:
-    body = drop_none(name=name, parentId=parent_id, deadline=to_rfc3339(deadline, "deadline"), childLimit=child_limit)
-    return str((await space.request("POST", "/scopes", body | key_and_tags(key, tags))).body["id"])
-
-
-async def _join(space: Space, name: str, deadline: Moment | None) -> str:
-    return str((await join_run(space, name, to_rfc3339(deadline, "deadline")))["id"])
-
-
-async def _request_status(space: Space, method: str, path: str) -> ScopeStatus:
-    return cast(ScopeStatus, (await space.request(method, path)).body)
-
-
 class ScopesAPI:
     """Creates, joins and purges runs. Available as `rs.scopes`."""
 
@@ -251,6 +212,45 @@ class ScopeHandle:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id}>"
+
+
+async def _create(
+    space: Space,
+    name: str | None,
+    parent_id: str | None,
+    deadline: Moment | None,
+    child_limit: int | None,
+    key: Key | None,
+    tags: Mapping[str, str] | None,
+) -> str:
+    body = drop_none(name=name, parentId=parent_id, deadline=to_rfc3339(deadline, "deadline"), childLimit=child_limit)
+    return str((await space.request("POST", "/scopes", body | key_and_tags(key, tags))).body["id"])
+
+
+def key_and_tags(key: Key | None, tags: Mapping[str, str] | None) -> dict[str, Any]:
+    """Return the request fields for a new run's `key` and `tags`. Raises ConfigError."""
+    if tags is not None and (not isinstance(tags, Mapping) or len(tags) > TAGS_MAX):
+        raise ConfigError(f"tags: must be a dict of at most {TAGS_MAX} names and values, not {tags!r:.80}")
+    for name, value in (tags or {}).items():
+        if not isinstance(name, str) or not _TAG_NAME.fullmatch(name):
+            raise ConfigError(f"tags: a name must have 1 to 64 letters, digits, '_', '.' or '-', not {name!r:.80}")
+        if not isinstance(value, str) or not 1 <= len(value) <= TAG_CHARACTERS:
+            raise ConfigError(
+                f"tags[{name!r}]: must be a string of 1 to {TAG_CHARACTERS} characters, not {value!r:.80}"
+            )
+    return drop_none(key=None if key is None else parse_key(key), tags=dict(tags) if tags else None)
+
+
+async def _join(space: Space, name: str, deadline: Moment | None) -> str:
+    return str((await join_run(space, name, to_rfc3339(deadline, "deadline")))["id"])
+
+
+async def _purge(space: Space, older_than: Duration) -> PurgeResult:
+    return cast(PurgeResult, await purge_ended(space, math.ceil(parse_duration(older_than, "older_than"))))
+
+
+async def _request_status(space: Space, method: str, path: str) -> ScopeStatus:
+    return cast(ScopeStatus, (await space.request(method, path)).body)
 
 
 def _blocking_scope(handle: ScopeHandle) -> BlockingScopeHandle:

@@ -19,10 +19,52 @@ from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.waits import deadlocks
 from runstate._core.waits.long_poll import poll_while
 from runstate.errors import TimeoutError
-from runstate.handles.requirements import TaskRequirements
 
 TIMEOUT_MS = 30_000
 _UNFINISHED = ("PENDING", "RUNNING")
+
+
+class UnitsRequirement(TypedDict):
+    """A requirement for slots of a pool or units of a quota.
+
+    Attributes:
+        name: The name of the pool or quota.
+        units: The number of slots or units.
+    """
+
+    name: str
+    units: int
+
+
+class _Named(TypedDict):
+    name: str
+
+
+class BudgetRequirement(_Named, total=False):
+    """A requirement for a budget reservation. Set either `reserve` or `reserveMinor`.
+
+    Attributes:
+        name: The budget's name.
+        reserve: The exact amount in major units, such as `"0.004"`.
+        reserveMinor: The amount in minor units, such as `"250"` for 2.50 at scale 2.
+    """
+
+    reserve: str
+    reserveMinor: str
+
+
+class TaskRequirements(TypedDict, total=False):
+    """The resources that admission acquires atomically with a task. The task waits until all are available.
+
+    Attributes:
+        pools: Up to 4 pools, whose slots are held for the duration of the delivery.
+        quotas: Up to 4 quotas, whose units are consumed at admission.
+        budgets: Up to 2 budgets, from which money is reserved at admission.
+    """
+
+    pools: list[UnitsRequirement]
+    quotas: list[UnitsRequirement]
+    budgets: list[BudgetRequirement]
 
 
 class TaskResult(TypedDict):
@@ -149,7 +191,7 @@ class TaskTicket:
 
         If the task is running, the delay with which that attempt ends is skipped. A ready or ended task is unchanged.
         """
-        return await run_call(self._wake())
+        return await run_call(self._post("wake"))
 
     async def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
         """Subscribe to the task, and return its status.
@@ -170,9 +212,6 @@ class TaskTicket:
     async def _post(self, action: str, **body: Any) -> TaskStatus:
         reply = await self._space.request("POST", f"/tasks/{quote_segment(self.id)}/{action}", drop_none(**body))
         return cast(TaskStatus, reply.body)
-
-    async def _wake(self) -> TaskStatus:
-        return await self._post("wake")
 
     async def _wait(
         self, waits: Callable[[Mapping[str, Any]], bool], timeout_ms: float, what: str, **query: Any

@@ -65,68 +65,6 @@ class TimerStatus(_TimerFields, total=False):
     nextFireAt: str
 
 
-async def _wait(space: Space, timer_id: str, timeout_ms: float) -> Fired:
-    timer = await wait_fired(space, timer_id, asyncio.get_running_loop().time() + timeout_ms / 1000)
-    return {"fired_at": datetime.fromisoformat(timer["firedAt"])}
-
-
-async def _status(space: Space, timer_id: str) -> TimerStatus:
-    return cast(TimerStatus, (await space.request("GET", f"/timers/{quote_segment(timer_id)}")).body)
-
-
-async def _cancel(space: Space, timer_id: str) -> TimerStatus:
-    return cast(TimerStatus, await change_timer(space, timer_id, "cancel"))
-
-
-class TimerHandle:
-    """A handle for one timer.
-
-    Attributes:
-        id: The timer's ID.
-        fire_at: The scheduled time as returned by `TimersAPI.create`, or `None` for a handle from `TimersAPI.get`.
-    """
-
-    def __init__(self, space: Space, timer_id: str, fire_at: datetime | None = None) -> None:
-        self._space = space
-        self.id = timer_id
-        self.fire_at = fire_at
-
-    async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> Fired:
-        """Wait until the timer fires, and acknowledge the firing.
-
-        Args:
-            timeout_ms: The maximum time to wait, in milliseconds.
-
-        Raises:
-            TimeoutError: The timer did not fire within `timeout_ms`.
-            StoppedError: The run ended first.
-            ConflictError: The timer was cancelled.
-        """
-        return await run_call(_wait(self._space, self.id, timeout_ms))
-
-    async def cancel(self) -> TimerStatus:
-        """Cancel the timer and any pending firing, and return its status. Does nothing if the timer is `ACKED`."""
-        return await run_call(_cancel(self._space, self.id), shield=True)
-
-    async def status(self) -> TimerStatus:
-        """Return the timer's current status."""
-        return await run_call(_status(self._space, self.id))
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.id}>"
-
-
-class BlockingTimerHandle(Blocking[TimerHandle]):
-    """Blocking version of `TimerHandle`."""
-
-    id: str
-    fire_at: datetime | None
-
-    wait = blocking(TimerHandle.wait)
-    cancel = blocking(TimerHandle.cancel)
-    status = blocking(TimerHandle.status)
-
-
 class TimersAPI:
     """Creates and looks up the timers of a run. Available as `run.timers`."""
 
@@ -192,6 +130,64 @@ class TimersAPI:
 
     def _cancel_abandoned(self, timer: Timer) -> None:
         private_loop().spawn(disarm(self._space, timer))
+
+
+class TimerHandle:
+    """A handle for one timer.
+
+    Attributes:
+        id: The timer's ID.
+        fire_at: The scheduled time as returned by `TimersAPI.create`, or `None` for a handle from `TimersAPI.get`.
+    """
+
+    def __init__(self, space: Space, timer_id: str, fire_at: datetime | None = None) -> None:
+        self._space = space
+        self.id = timer_id
+        self.fire_at = fire_at
+
+    async def wait(self, *, timeout_ms: float = TIMEOUT_MS) -> Fired:
+        """Wait until the timer fires, and acknowledge the firing.
+
+        Args:
+            timeout_ms: The maximum time to wait, in milliseconds.
+
+        Raises:
+            TimeoutError: The timer did not fire within `timeout_ms`.
+            StoppedError: The run ended first.
+            ConflictError: The timer was cancelled.
+        """
+        return await run_call(_wait(self._space, self.id, timeout_ms))
+
+    async def cancel(self) -> TimerStatus:
+        """Cancel the timer and any pending firing, and return its status. Does nothing if the timer is `ACKED`."""
+        return cast(TimerStatus, await run_call(change_timer(self._space, self.id, "cancel"), shield=True))
+
+    async def status(self) -> TimerStatus:
+        """Return the timer's current status."""
+        return await run_call(_status(self._space, self.id))
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id}>"
+
+
+async def _wait(space: Space, timer_id: str, timeout_ms: float) -> Fired:
+    timer = await wait_fired(space, timer_id, asyncio.get_running_loop().time() + timeout_ms / 1000)
+    return {"fired_at": datetime.fromisoformat(timer["firedAt"])}
+
+
+async def _status(space: Space, timer_id: str) -> TimerStatus:
+    return cast(TimerStatus, (await space.request("GET", f"/timers/{quote_segment(timer_id)}")).body)
+
+
+class BlockingTimerHandle(Blocking[TimerHandle]):
+    """Blocking version of `TimerHandle`."""
+
+    id: str
+    fire_at: datetime | None
+
+    wait = blocking(TimerHandle.wait)
+    cancel = blocking(TimerHandle.cancel)
+    status = blocking(TimerHandle.status)
 
 
 class BlockingTimersAPI(Blocking[TimersAPI]):

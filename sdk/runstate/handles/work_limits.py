@@ -27,6 +27,27 @@ class WorkLimit(TypedDict):
     outstanding: int
 
 
+class WorkLimitsAPI:
+    """Declares work limits. Available as `rs.work_limits`."""
+
+    def __init__(self, space: Space) -> None:
+        self._space = space
+
+    async def ensure(self, name: str, *, scope_id: str, max_outstanding: int) -> WorkLimit:
+        """Create a work limit if it does not exist, and return it. An existing work limit is never changed.
+
+        Args:
+            name: The work limit's name, unique in the run.
+            scope_id: The ID of the run. The limit also covers its descendants.
+            max_outstanding: The maximum number of admitted, unfinished tasks.
+
+        Raises:
+            ConflictError: The work limit exists with a different `max_outstanding`.
+            AuthError: The work limit does not exist, and the API key lacks the `resource_config` permission.
+        """
+        return await run_call(_ensure(self._space, name, scope_id, max_outstanding))
+
+
 async def _ensure(space: Space, name: str, scope_id: str, max_outstanding: int) -> WorkLimit:
     body = {"name": name, "scopeId": scope_id, "maxOutstanding": max_outstanding}
     try:
@@ -51,27 +72,6 @@ def _check_settings(found: WorkLimit, max_outstanding: int) -> WorkLimit:
             details={"differs": ["maxOutstanding"]},
         )
     return found
-
-
-class WorkLimitsAPI:
-    """Declares work limits. Available as `rs.work_limits`."""
-
-    def __init__(self, space: Space) -> None:
-        self._space = space
-
-    async def ensure(self, name: str, *, scope_id: str, max_outstanding: int) -> WorkLimit:
-        """Create a work limit if it does not exist, and return it. An existing work limit is never changed.
-
-        Args:
-            name: The work limit's name, unique in the run.
-            scope_id: The ID of the run. The limit also covers its descendants.
-            max_outstanding: The maximum number of admitted, unfinished tasks.
-
-        Raises:
-            ConflictError: The work limit exists with a different `max_outstanding`.
-            AuthError: The work limit does not exist, and the API key lacks the `resource_config` permission.
-        """
-        return await run_call(_ensure(self._space, name, scope_id, max_outstanding))
 
 
 class BlockingWorkLimitsAPI(Blocking[WorkLimitsAPI]):

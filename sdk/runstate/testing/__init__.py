@@ -47,8 +47,7 @@ from runstate.config.units import Duration, parse_duration
 from runstate.durable.fake_routine import EmittedEvent, FakeJob
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
-from runstate.testing.fake_failure import failure
-from runstate.testing.fakes import job
+from runstate.testing.fakes import failure, job
 
 __all__ = ["EmittedEvent", "FakeJob", "Server", "failure", "job", "server"]
 

@@ -12,6 +12,8 @@ _NAMES_BY_MODULE = {
     "_session.lease": "LeaseState",
     "handles.diagnostics": "DiagnosticsAPI",
     "handles.events": "EventsAPI",
+    "handles.requirements": "BudgetRequirement TaskRequirements UnitsRequirement",
+    "handles.reservations": "BlockingBudgetReservation BudgetReservation",
     "signals": "Signal",
     "units": "from_minor to_minor",
     "verbs.budget": "BudgetContext BudgetVerbs",
