@@ -19,7 +19,7 @@ from runstate._core.identity.keys import hash_args
 from runstate._core.values import money
 from runstate.config import Options
 from runstate.config.units import to_minor
-from runstate.llm.pricing.prices import Prices
+from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand, Usage
 from tests.sdk.core.values.test_keys import random_value
 

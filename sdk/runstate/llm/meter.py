@@ -20,7 +20,7 @@ from runstate.llm.adapters.instrument import hand_out, instrument, uninstrument
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.calls import MeteredCall
 from runstate.llm.endpoint import Endpoint
-from runstate.llm.pricing.prices import Prices
+from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand
 
 TIMEOUT_SECONDS = 600.0

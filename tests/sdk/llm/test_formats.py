@@ -8,7 +8,7 @@ import pytest
 from runstate import ConfigError
 from runstate._core.values import money
 from runstate.llm import readers, requests
-from runstate.llm.pricing.prices import Prices
+from runstate.llm.prices import Prices
 from runstate.llm.usage import UNKNOWN, Usage
 from tests.sdk.llm import frames
 from tests.sdk.llm.test_parsing import read

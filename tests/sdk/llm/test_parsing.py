@@ -5,9 +5,9 @@ import json
 import pytest
 
 from runstate.llm import readers, requests
+from runstate.llm.estimates import HISTORY_CALLS, Estimator
 from runstate.llm.formats import FORMATS, rate_limits
-from runstate.llm.pricing.estimates import HISTORY_CALLS, Estimator
-from runstate.llm.pricing.prices import Prices
+from runstate.llm.prices import Prices
 from runstate.llm.usage import REJECTED, UNKNOWN, Demand, Usage
 from tests.sdk.support.fixtures import cases
 

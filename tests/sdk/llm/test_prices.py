@@ -10,11 +10,10 @@ import pytest
 
 from runstate import ConfigError
 from runstate._core.values import money
-from runstate.llm import Meter
+from runstate.llm import Meter, prices
 from runstate.llm.accounts.limits import Limits
-from runstate.llm.pricing import prices
+from runstate.llm.prices import Prices
 from runstate.llm.pricing.guesses import remedy_for
-from runstate.llm.pricing.prices import Prices
 from runstate.llm.usage import Demand, Usage
 from tests.sdk.support.fixtures import cases
 

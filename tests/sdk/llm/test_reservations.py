@@ -13,9 +13,9 @@ from runstate import BudgetExceededError, ConfigError, RetryLater, TaskFailedErr
 from runstate._core.values import money
 from runstate.llm import stored_context
 from runstate.llm.accounts import reservations
-from runstate.llm.pricing.estimates import Estimator
-from runstate.llm.pricing.model_limits import largest_image, largest_output
-from runstate.llm.pricing.prices import Prices
+from runstate.llm.estimates import Estimator
+from runstate.llm.models import largest_image, largest_output
+from runstate.llm.prices import Prices
 from runstate.llm.usage import Usage
 from tests.sdk.llm.test_formats import OWN_PRICES, demand_of
 from tests.sdk.support.fixtures import cases

@@ -27,7 +27,7 @@ def import_copy(folder, server, *others):
     confine_patches(modules)
     connect_sdk(modules["runstate._core.transport.http"], server)
     # Otherwise each fork would spend a third of its time on loading the prices.
-    modules["runstate.llm.pricing.prices"]._look_up(None, None, None, None, "gpt-4o")
+    modules["runstate.llm.prices"]._look_up(None, None, None, None, "gpt-4o")
     for name in ("genai_prices.decompose", "genai_prices.validation"):
         importlib.import_module(name)
     return modules

@@ -30,8 +30,8 @@ from runstate.llm.accounts.limits import Limit, Limits
 from runstate.llm.accounts.reservations import WaitCheck, explain_refusal, explain_unlimited
 from runstate.llm.accounts.settlements import Fields, Terms, units
 from runstate.llm.accounts.stored_limits import forget_stored
-from runstate.llm.pricing.estimates import Estimator
-from runstate.llm.pricing.prices import Price, Prices
+from runstate.llm.estimates import Estimator
+from runstate.llm.prices import Price, Prices
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
 from runstate.runs.owners import check_budgets, check_run
 from runstate.runs.run import Run

@@ -24,7 +24,7 @@ from runstate.llm.accounts.accounting import Account, Ticket
 from runstate.llm.accounts.limits import Limit
 from runstate.llm.accounts.settlements import Fields, Terms
 from runstate.llm.formats import FORMATS
-from runstate.llm.pricing.prices import Price
+from runstate.llm.prices import Price
 from runstate.llm.usage import REJECTED, UNKNOWN, Api, Outcome, PartialUsage
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import replace
 
-from runstate.llm.pricing.model_limits import largest_image
+from runstate.llm.models import largest_image
 from runstate.llm.stored_context import remember_context
 from runstate.llm.usage import Demand, PartialUsage, Usage
 

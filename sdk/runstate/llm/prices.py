@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from runstate._core.values import money
 from runstate.config.units import check_count
 from runstate.errors import ConfigError
+from runstate.llm.models import largest_output
 from runstate.llm.pricing import guesses
-from runstate.llm.pricing.model_limits import largest_output
 from runstate.llm.pricing.model_names import find_entry, undated
 from runstate.llm.requests import deployment_of
 from runstate.llm.usage import Demand, Usage
