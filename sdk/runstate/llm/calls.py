@@ -10,7 +10,6 @@ from runstate.errors import ConfigError
 from runstate.llm.accounts.accounting import Ticket
 from runstate.llm.nesting import sending_for
 from runstate.llm.refusals import before_sending, was_not_sent
-from runstate.llm.unrecorded import require_step
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Outcome, Usage
 
 
@@ -78,7 +77,7 @@ class MeteredCall:
         if self._entered:
             raise ConfigError("meter.call: its result covers one call; use a new meter.call(...) for each block")
         self._entered = True
-        require_step(self._ticket.account, "meter.call")
+        self._ticket.account.require_step("meter.call")
 
     def _close(self, error: BaseException | None) -> None:
         self._open = False

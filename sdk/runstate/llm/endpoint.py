@@ -14,9 +14,8 @@ from runstate._core.runtime.threads import wait_until_done
 from runstate.durable.state.routines import outside_history
 from runstate.errors import ConfigError
 from runstate.llm.adapters.clients import library_of, make_transport
-from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.exchanges import Metering
 from runstate.llm.servers import check_url
-from runstate.llm.unrecorded import require_step
 
 
 class Endpoint[T]:
@@ -79,7 +78,7 @@ class Endpoint[T]:
     def _start(self) -> None:
         if self._entered:
             raise ConfigError("endpoint: its result covers one block; call meter.endpoint(...) again for each block")
-        require_step(self._metering.account, "meter.endpoint", "call meter.instrument() for an agent in this process")
+        self._metering.account.require_step("meter.endpoint", "call meter.instrument() for an agent in this process")
         with outside_history():
             self._entered = True
             context = copy_context()  # with the current run and job, for every request

@@ -1,18 +1,22 @@
-"""Predict the tokens of a call from its request and from recent calls of the same model."""
+"""Predict the tokens of a call from its request, its model's recent calls and the response that it continues."""
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from dataclasses import replace
 
 from runstate.llm.models import largest_image
-from runstate.llm.stored_context import remember_context
 from runstate.llm.usage import Demand, PartialUsage, Usage
 
 HISTORY_CALLS = 16
 FIRST_OUTPUT_TOKENS = 4096
 FIRST_HIDDEN_TOKENS = 2048
 FIRST_TYPICAL_TOKENS = 512
+RESPONSES_MAX = 10_000
+
+# The sizes of this process's responses, oldest first, by the hash of their reference, which can be long. Each use is
+# atomic, so threads need no lock.
+_tokens: OrderedDict[int, int] = OrderedDict()
 
 
 class Estimator:
@@ -88,3 +92,15 @@ class Estimator:
 
     def _hidden(self, demand: Demand) -> int:
         return max(self._hidden_inputs) if demand.opaque else 0
+
+
+def remember_context(usage: Usage) -> None:
+    """Note the input and output tokens of a response, all of which are input of a request that continues it."""
+    _tokens[hash(usage.reference)] = usage.input_tokens + usage.output_tokens
+    if len(_tokens) > RESPONSES_MAX:
+        _tokens.popitem(last=False)
+
+
+def context_tokens(reference: str) -> int | None:
+    """Return the tokens of a response, or None if this process has not seen it or has forgotten it."""
+    return _tokens.get(hash(reference))

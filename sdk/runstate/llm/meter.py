@@ -11,13 +11,12 @@ from runstate._core.identity.keys import check_name
 from runstate.client import Runstate
 from runstate.config.units import Amount, Duration, check_count, parse_duration
 from runstate.errors import ConfigError
-from runstate.llm.accounts.accounting import Account, Ticket
-from runstate.llm.accounts.bypass import BypassCheck
+from runstate.llm.accounts.accounting import Account, BypassCheck, Ticket
 from runstate.llm.accounts.limits import Limits
 from runstate.llm.adapters import boto
 from runstate.llm.adapters.clients import make_client, make_transport
+from runstate.llm.adapters.exchanges import Metering
 from runstate.llm.adapters.instrument import hand_out, instrument, uninstrument
-from runstate.llm.adapters.metering import Metering
 from runstate.llm.calls import MeteredCall
 from runstate.llm.endpoint import Endpoint
 from runstate.llm.prices import Prices

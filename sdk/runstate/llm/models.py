@@ -1,13 +1,16 @@
-"""The most tokens that a model can write, and that it counts for one image. `llm.json` specifies both for both SDKs.
+"""What a model's name tells: its entry in `models=` and `prices=`, its largest output, and the tokens of one image.
 
-The first pattern that occurs in a model's name decides. Where a family's models or providers differ, its row has the
-highest value.
+`llm.json` specifies the two tables for both SDKs. The first pattern that occurs in a model's name decides. Where a
+family's models or providers differ, its row has the highest value.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from functools import lru_cache
+
+_DATE = re.compile(r"(-20[0-9]{2}-[01][0-9]-[0-3][0-9]|[-@]20[0-9]{2}[01][0-9][0-3][0-9])\Z")
 
 _OUTPUTS = (
     (r"gpt-4(-turbo|-[0-9]{4}|$)", 8_192),
@@ -34,6 +37,23 @@ _IMAGES = (
     (r"gpt-(4|5($|-|\.[1-5]))", 12_000),
     (r"", 36_000),
 )
+
+
+def find_entry[T](entries: Mapping[str, T], *models: str) -> T | None:
+    """Return the first exact entry for these names, or else the first for a name without its snapshot date."""
+    for model in models:
+        if model in entries:
+            return entries[model]
+    if entries:
+        for model in models:
+            if (name := undated(model)) in entries:
+                return entries[name]
+    return None
+
+
+def undated(model: str) -> str:
+    """Return a model's name without the date of its snapshot."""
+    return _DATE.sub("", model)
 
 
 @lru_cache(maxsize=1024)

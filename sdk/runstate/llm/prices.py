@@ -1,7 +1,12 @@
-"""Price usage exactly, with the user's `prices=` or the data that is bundled with genai-prices."""
+"""Price usage exactly, with the user's `prices=` or the data that is bundled with genai-prices.
+
+Whatever makes a price a guess has a name in `Price.unpriced`, beside those of tools and quantities. Most have the form
+`what=value`, and `remedy_for` says how the user can make the price exact.
+"""
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -13,9 +18,7 @@ from typing import TYPE_CHECKING, Any
 from runstate._core.values import money
 from runstate.config.units import check_count
 from runstate.errors import ConfigError
-from runstate.llm.models import largest_output
-from runstate.llm.pricing import guesses
-from runstate.llm.pricing.model_names import find_entry, undated
+from runstate.llm.models import find_entry, largest_output, undated
 from runstate.llm.requests import deployment_of
 from runstate.llm.usage import Demand, Usage
 
@@ -23,9 +26,10 @@ if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot
     from genai_prices.types import ModelInfo, Provider
 
+_OPTIONS = ("inference_geo", "service_tier", "speed")
 _FIELDS = ("input", "output", "cache_read", "cache_write", "cache_write_1h", "cache_write_12h")
 _EXAMPLE = '{"input": "0.15", "output": "0.60"}'
-_OPTION = re.compile(f" (?=(?:{'|'.join(guesses.OPTIONS)})=)")
+_OPTION = re.compile(f" (?=(?:{'|'.join(_OPTIONS)})=)")
 _INSTALL = "install genai-prices (the `llm` extra)"
 _FEES = {"web_searches": "web_searches_kcount", "storage_searches": "storage_searches_kcount"}
 _REPORTS_COST = ("openrouter", "x-ai")
@@ -35,6 +39,11 @@ _CACHE_12H_FACTOR = Decimal("2.5")
 # A stored prompt or agent names no model. Until the response does, it has the prices of an expensive one.
 _UNNAMED_MODEL = {"input": 10, "output": 50, "cache_read": 1, "cache_write": "12.5"}
 
+_STANDARD = ("default", "auto", "standard", "standard_only", "on_demand", "unspecified", "global", "not_available")
+_OPENAI_REGION = re.compile(r"https://([^./]+)\.api\.openai\.com/")
+_VERTEX_LOCATION = re.compile(r"/locations/([^/]+)/")
+_VERTEX = re.compile(r"aiplatform\.|/locations/|/publishers/")
+
 
 @dataclass(frozen=True)
 class Price:
@@ -42,7 +51,7 @@ class Price:
 
     Attributes:
         amount: The price, as in `runstate._core.values.money`.
-        unpriced: What the amount leaves out or only approximates. See `guesses`.
+        unpriced: What the amount leaves out or only approximates. See `remedy_for`.
         price_list: The name and version of the price list, if one priced any of it.
     """
 
@@ -72,17 +81,6 @@ class _Listing:
     inferred: bool
 
 
-@cache
-def _bundled() -> DataSnapshot | None:
-    """Return the bundled data, whatever other code has downloaded, or None if genai-prices is not installed."""
-    try:
-        from genai_prices.data import providers
-        from genai_prices.data_snapshot import DataSnapshot
-    except ImportError:
-        return None
-    return DataSnapshot(providers=providers, from_auto_update=False)
-
-
 class Prices:
     """The prices of one meter. Amounts are integers, as in `runstate._core.values.money`."""
 
@@ -92,7 +90,7 @@ class Prices:
         """Validate the arguments of `Meter`. With `load`, load the data before any call. Raises ConfigError."""
         if prices is not None and not isinstance(prices, Mapping):
             raise ConfigError(f"prices: must be a dict that maps each model to its prices, not {prices!r:.80}")
-        self._rates: dict[str, dict[str, Rates]] = {"": {}}  # by `guesses.options_of`, and then by model
+        self._rates: dict[str, dict[str, Rates]] = {"": {}}  # by `_options_of`, and then by model
         self._outputs: dict[str, int] = {}  # by model
         for entry, given in (prices or {}).items():
             model, *options = _OPTION.split(str(entry))
@@ -171,11 +169,11 @@ class Prices:
         price = self._find(demand, usage.model)
         unpriced = [*demand.unreported, *usage.unpriced]
         unconfirmed = {name: value for name, value in demand.variant.items() if name not in usage.variant}
-        if guesses.options_of(unconfirmed):
+        if _options_of(unconfirmed):
             # The response does not say whether the provider granted the options. Only the user's price settles that.
             usage = replace(usage, variant={**demand.variant, **usage.variant})
             if self._own(usage.variant, usage.model or demand.model, demand.model) is None:
-                unpriced.append(guesses.options_of(usage.variant))
+                unpriced.append(_options_of(usage.variant))
         prices = [price(usage)]
         for part in usage.parts:
             own = self._of_model(demand, part.model) if part.model else None
@@ -208,7 +206,7 @@ class Prices:
 
     def _own(self, variant: Mapping[str, str], *models: str) -> Rates | None:
         """Return the user's rates for exactly these options."""
-        return find_entry(self._rates.get(guesses.options_of(variant), {}), *models)
+        return find_entry(self._rates.get(_options_of(variant), {}), *models)
 
     def _listed(self, demand: Demand, model: str) -> _Listing | None:
         listing = _look_up(self._provider, demand.url, demand.cloud, demand.api, model) if _bundled() else None
@@ -274,7 +272,7 @@ def _unknown_price(demand: Demand, provider: str | None) -> ConfigError:
             f"the request to {demand.url} names no model, so it has no price and was not sent. If it is for another "
             "service on that server, pass instrument() a base URL that does not include it."
         )
-    own = f"Pass {guesses.own_prices(demand.model)}"
+    own = f"Pass {_own_prices(demand.model)}"
     if demand.model == deployment_of(demand.url or ""):
         return ConfigError(
             f"{demand.model!r} is the name of a deployment and has no known price, so the call was not sent. {own}."
@@ -284,23 +282,7 @@ def _unknown_price(demand: Demand, provider: str | None) -> ConfigError:
     return ConfigError(f"model {demand.model!r} has no known price, so the call was not sent. {own}, or {remedy}.")
 
 
-@lru_cache(maxsize=1024)
-def _look_up(given: str | None, url: str | None, cloud: str | None, api: str | None, model: str) -> _Listing | None:
-    """Find a model under the `given` provider, or else under the first that the other arguments suggest."""
-    bundled = _bundled()
-    assert bundled is not None
-
-    def find(model: str | None = None, name: str | None = None, url: str | None = None) -> Provider | None:
-        with suppress(LookupError):
-            return bundled.find_provider(model, name, url)
-        return None
-
-    named = find(name=given) if given else find(url=url)
-    default = "anthropic" if api == "messages" else "openai"
-    provider = named or find(name=cloud) or find(model.lower()) or find(name=default)
-    with suppress(LookupError):
-        return _Listing(*bundled.find_provider_model(model, provider, None, None), inferred=named is None)
-    return None
+# ------------------------------------------------------------------ the user's prices
 
 
 def _parse(entry: object, what: str) -> Rates:
@@ -351,9 +333,70 @@ def _custom_cost(given: Mapping[str, int], usage: Usage) -> Price:
         mixed = name in ("output_image_tokens", "output_video_tokens") and count < usage.output_tokens
         if mixed or name in _FEES or "audio" in name:
             unpriced.append(name)
-    if options := guesses.options_of(usage.variant):
+    if options := _options_of(usage.variant):
         unpriced.append(options)
     return Price(amount, tuple(unpriced))
+
+
+# ------------------------------------------------------------------ the price list
+
+
+@cache
+def _bundled() -> DataSnapshot | None:
+    """Return the bundled data, whatever other code has downloaded, or None if genai-prices is not installed."""
+    try:
+        from genai_prices.data import providers
+        from genai_prices.data_snapshot import DataSnapshot
+    except ImportError:
+        return None
+    return DataSnapshot(providers=providers, from_auto_update=False)
+
+
+@lru_cache(maxsize=1024)
+def _look_up(given: str | None, url: str | None, cloud: str | None, api: str | None, model: str) -> _Listing | None:
+    """Find a model under the `given` provider, or else under the first that the other arguments suggest."""
+    bundled = _bundled()
+    assert bundled is not None
+
+    def find(model: str | None = None, name: str | None = None, url: str | None = None) -> Provider | None:
+        with suppress(LookupError):
+            return bundled.find_provider(model, name, url)
+        return None
+
+    named = find(name=given) if given else find(url=url)
+    default = "anthropic" if api == "messages" else "openai"
+    provider = named or find(name=cloud) or find(model.lower()) or find(name=default)
+    with suppress(LookupError):
+        return _Listing(*bundled.find_provider_model(model, provider, None, None), inferred=named is None)
+    return None
+
+
+def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
+    import genai_prices
+
+    provider, model = listing.provider, listing.model
+    counts = {"input_tokens": 0, "output_tokens": 0, **usage.counts()}
+    if written_12h := counts.pop("cache_write_12h_tokens", 0):  # these count as plain input, and get a surcharge
+        counts["cache_write_tokens"] -= written_12h
+    found = model.calc_price(genai_prices.Usage(**counts), provider, price_context=usage.variant)
+    unpriced = [name for name, rate in _FEES.items() if name in counts and getattr(found.model_price, rate) is None]
+    if options := _options_of(usage.variant):
+        # genai-prices ignores the variants of a model that it found under another provider.
+        variants = (model.price_variants or ()) if any(model is each for each in provider.models) else ()
+        lacking = {
+            name: value
+            for name, value in usage.variant.items()
+            if not any(variant.when.get(name) == value for variant in variants)
+        }
+        if _options_of(lacking):
+            unpriced.append(options)
+    surcharges = _surcharges(url or "", provider.id, model.id, audio="input_audio_tokens" in counts)
+    unpriced += surcharges or ([_host_of(url)] if listing.inferred else [])
+    total = found.total_price
+    if written_12h:
+        total += (_CACHE_12H_FACTOR - 1) * _input_rate(listing, usage) * written_12h / 1_000_000
+        unpriced.append("cache_write_12h")
+    return Price(money.parse(total, "price"), tuple(unpriced), f"genai-prices {genai_prices.__version__[:40]} (PyPI)")
 
 
 def _input_rate(listing: _Listing, usage: Usage) -> Decimal:
@@ -368,29 +411,49 @@ def _input_rate(listing: _Listing, usage: Usage) -> Decimal:
     return max(reached, key=lambda tier: tier.start).price if reached else rate.base
 
 
-def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
-    import genai_prices
+# ------------------------------------------------------------------ guesses
 
-    provider, model = listing.provider, listing.model
-    counts = {"input_tokens": 0, "output_tokens": 0, **usage.counts()}
-    if written_12h := counts.pop("cache_write_12h_tokens", 0):  # these count as plain input, and get a surcharge
-        counts["cache_write_tokens"] -= written_12h
-    found = model.calc_price(genai_prices.Usage(**counts), provider, price_context=usage.variant)
-    unpriced = [name for name, rate in _FEES.items() if name in counts and getattr(found.model_price, rate) is None]
-    if options := guesses.options_of(usage.variant):
-        # genai-prices ignores the variants of a model that it found under another provider.
-        variants = (model.price_variants or ()) if any(model is each for each in provider.models) else ()
-        lacking = {
-            name: value
-            for name, value in usage.variant.items()
-            if not any(variant.when.get(name) == value for variant in variants)
-        }
-        if guesses.options_of(lacking):
-            unpriced.append(options)
-    surcharges = guesses.surcharges(url or "", provider.id, model.id, audio="input_audio_tokens" in counts)
-    unpriced += surcharges or ([guesses.host_of(url)] if listing.inferred else [])
-    total = found.total_price
-    if written_12h:
-        total += (_CACHE_12H_FACTOR - 1) * _input_rate(listing, usage) * written_12h / 1_000_000
-        unpriced.append("cache_write_12h")
-    return Price(money.parse(total, "price"), tuple(unpriced), f"genai-prices {genai_prices.__version__[:40]} (PyPI)")
+
+def remedy_for(name: str, model: str) -> str | None:
+    """Return the sentence that says how to price `name` in a call of `model`, or None if no option can."""
+    what, _, value = name.partition("=")
+    if what in ("cache_read", "cache_write", "cache_write_1h", "cache_write_12h", "long_context"):
+        return f'Add "{what}" to the model\'s entry in prices='
+    entry = value if what == "model" else f"{model} {name}" if what in _OPTIONS else model
+    own = _own_prices(entry)
+    if what == "host":
+        return f"If the call is billed at a listed provider's prices, name it with provider=. Otherwise pass {own}"
+    return f"Pass {own}" if value else None
+
+
+def _own_prices(entry: str) -> str:
+    """Return the words that ask for an entry in `prices=`. With its rates filled in, it is both Python and JSON."""
+    rates = '{"input": ..., "output": ..., "cache_read": ...}'
+    return f"prices={{{json.dumps(entry, ensure_ascii=False)}: {rates}}} to the meter, in dollars per million tokens"
+
+
+def _options_of(variant: Mapping[str, str]) -> str:
+    """Return the options that are not standard, as they follow a model's name in `prices=`, or "" if all are."""
+    if not variant:
+        return ""
+    return " ".join(sorted(f"{name}={value}" for name, value in variant.items() if value not in _STANDARD))
+
+
+def _host_of(url: str | None) -> str:
+    """Return the name for a provider that is only inferred. A call that is metered by hand has no URL."""
+    # An IPv6 address has no brackets here, so it is not parsed as a URL.
+    return f"host={url.split('/')[2].strip('[]') if url else 'unknown'}"
+
+
+def _surcharges(url: str, provider: str, model: str, *, audio: bool) -> list[str]:
+    """Return why the list's price of a model does not hold at this URL. `provider` and `model` are the list's IDs."""
+    if region := _OPENAI_REGION.match(url):
+        return [f"region={region[1]}"]
+    if provider != "google" or not _VERTEX.search(url):
+        return []
+    # Claude costs more in every region, and other models in a multi-region, such as `eu`.
+    location = found[1] if (found := _VERTEX_LOCATION.search(url)) else "global"
+    if location != "global" and ("claude" in model or "-" not in location):
+        return [f"region={location}"]
+    # Gemini's own API serves these with newer models, whose rates the list has for both.
+    return ["platform=vertex"] if model == "gemini-2.5-pro" or (audio and model == "gemini-2.5-flash") else []

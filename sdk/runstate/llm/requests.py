@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
 
+from runstate.llm.estimates import context_tokens
 from runstate.llm.formats import FORMATS, interactions
 from runstate.llm.formats.base import BYTES_PER_TOKEN, price_variant
 from runstate.llm.formats.fields import Json, at, object_at, parse, text_at
-from runstate.llm.stored_context import context_tokens
 from runstate.llm.usage import Api, Demand
 
 TEMPLATE_TOKENS = 256  # the most that a chat template adds, beyond what the JSON syntax of each message covers
@@ -59,6 +59,19 @@ _INPUT_FIELDS = ("messages", "input", "prompt", "contents", "content", "requests
 _FOREIGN_INPUT_FIELDS = (*_INPUT_FIELDS, "message", "texts", "query")
 _TIER_HEADERS = ("x-vertex-ai-llm-shared-request-type", "x-amzn-bedrock-service-tier")
 
+# These requests are known to cost money, among those that the meter does not understand. A meter with a budget refuses
+# them, and only warns of other unknown requests. Batches are not among them, because a program reserves their cost
+# itself. Neither is Ollama's API, which is usually local. `sdk/fixtures/llm_paid.json` specifies them for both SDKs.
+_PAID = re.compile(
+    r"/(images/(generations|edits|variations)|audio/(speech|transcriptions|translations)"
+    r"|videos(/(generations|edits|extensions|[^/]+/remix))?|ocr|rerank|fine_tuning/jobs"
+    r"|threads(/[^/]+)?/runs|submit_tool_outputs|realtime/calls|live/sessions|(agents|v1)/sessions/[^/]+/events"
+    r"|ai/[a-z]+-model|v[12]/(chat|generate|embed)|model/.+/invoke(-with-[a-z-]+)?|async-invoke)/?$"
+    r"|:(predict|predictLongRunning|rawPredict|streamRawPredict)$|mistral.*/conversations(/|$)"
+)
+_PAID_HOST = re.compile(r"ai-gateway\.vercel\.sh|api\.cohere\.(com|ai)")
+_MODEL_SOCKET = re.compile(r"/v1/(responses|realtime)/?$|BidiGenerate")
+
 
 def api_of(path: str, content: bytes | None = None) -> Api | None:
     """Return the API of a POST to this path, or None if it is not metered.
@@ -68,6 +81,14 @@ def api_of(path: str, content: bytes | None = None) -> Api | None:
     if content is not None and re.search(_INVOKE + "/?$", path) and b'"anthropic_version"' not in content:
         return None
     return None if _FREE.search(path) else _route(path)[0]
+
+
+def _route(path: str) -> tuple[Api | None, str | None, str]:
+    """Return the API, the cloud and the model that a path names."""
+    for pattern, api, cloud in _ROUTES:
+        if found := re.search(pattern + "/?$", path):
+            return api, cloud, _MODEL_ARN.sub("", unquote(found[1])) if found.lastindex else ""
+    return None, None, ""
 
 
 def is_model_call(path: str, content: bytes | None) -> bool:
@@ -98,18 +119,25 @@ def is_foreign_call(path: str, content: bytes | None) -> bool:
     return bool(text_at(body, "model")) and not body.keys().isdisjoint(_FOREIGN_INPUT_FIELDS)
 
 
-def _route(path: str) -> tuple[Api | None, str | None, str]:
-    """Return the API, the cloud and the model that a path names."""
-    for pattern, api, cloud in _ROUTES:
-        if found := re.search(pattern + "/?$", path):
-            return api, cloud, _MODEL_ARN.sub("", unquote(found[1])) if found.lastindex else ""
-    return None, None, ""
+def is_model_socket(path: str) -> bool:
+    """Return whether a WebSocket leads to a model, whatever its server."""
+    return _MODEL_SOCKET.search(path) is not None
 
 
 def paid_endpoint(host: str, path: str) -> str | None:
     """Return an unmetered path without its IDs, or None if a POST to it is known to be free."""
     is_free = _FREE.search(path) and not _MISTRAL_CONVERSATION.search(host + path)
     return None if is_free else _ID.sub("{id}", path)
+
+
+def is_paid_post(host: str, path: str) -> bool:
+    """Return whether a POST to a provider is known to cost money."""
+    return _PAID.search(host + path) is not None and paid_endpoint(host, path) is not None
+
+
+def is_paid_host(host: str) -> bool:
+    """Return whether a server that `instrument` does not cover is known to bill its model calls."""
+    return _PAID_HOST.fullmatch(host) is not None
 
 
 def effect_of(method: str, path: str) -> str | None:
@@ -150,6 +178,12 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
     )
 
 
+def deployment_of(url: str) -> str | None:
+    """Return the name of the Azure deployment that a URL addresses, or None."""
+    deployment = _DEPLOYMENT.search(url)
+    return deployment[1] if deployment else None
+
+
 def _asks_for_long_cache(body: Json) -> bool:
     """Return whether a cache setting has the value "1h". Providers and gateways differ in its name and position."""
     pending: list[tuple[Any, bool]] = [(dict(body), False)]
@@ -162,6 +196,14 @@ def _asks_for_long_cache(body: Json) -> bool:
         elif is_setting and value == "1h":
             return True
     return False
+
+
+def _characters(value: Any) -> int:
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list):
+        return sum(map(_characters, value))
+    return len(value) if isinstance(value, str) else 0
 
 
 def is_signed(headers: Mapping[str, str], query: str = "") -> bool:
@@ -191,17 +233,3 @@ def encode(body: Json) -> bytes:
     """Return the content of a request."""
     # A lone surrogate has no UTF-8 form, and `backslashreplace` writes it as JSON would.
     return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
-
-
-def deployment_of(url: str) -> str | None:
-    """Return the name of the Azure deployment that a URL addresses, or None."""
-    deployment = _DEPLOYMENT.search(url)
-    return deployment[1] if deployment else None
-
-
-def _characters(value: Any) -> int:
-    if isinstance(value, dict):
-        value = list(value.values())
-    if isinstance(value, list):
-        return sum(map(_characters, value))
-    return len(value) if isinstance(value, str) else 0

@@ -12,15 +12,24 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from runstate._core.runtime.loop import run_async
+from runstate._core.session.session import Session, Space
+from runstate.config import process_holder
 from runstate.config.units import parse_duration
 from runstate.errors import ConfigError, RunstateError
-from runstate.mcp.check import find_conflicts
-from runstate.mcp.paths import repository_name
+from runstate.handles.scopes import ScopesAPI
+from runstate.mcp import hooks
+from runstate.mcp.locks import list_claims
+from runstate.mcp.paths import KeyIndex, Resolver, repository_name, split_key
 from runstate.mcp.settings import Settings, check_name
 
 EXIT_LOCKED = 1
 EXIT_USAGE = 64  # the statuses of the `runstate` command
 EXIT_FAILED = 70
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    return run(parser().parse_args(argv))
 
 
 class _Parser(argparse.ArgumentParser):
@@ -59,10 +68,6 @@ def parser() -> argparse.ArgumentParser:
     return serve
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    return run(parser().parse_args(argv))
-
-
 def run(arguments: argparse.Namespace) -> int:
     """Serve or check, and return the exit status. Messages go to standard error."""
     try:
@@ -70,35 +75,6 @@ def run(arguments: argparse.Namespace) -> int:
     except RunstateError as error:
         return _fail(str(error), EXIT_USAGE)
     return _check(settings, arguments.paths) if "paths" in arguments else _serve(settings)
-
-
-def _serve(settings: Settings) -> int:
-    try:
-        from runstate.mcp.server import serve
-    except ImportError as error:
-        if (error.name or "").partition(".")[0] not in ("mcp", "pydantic"):
-            raise
-        project = "." if importlib.util.find_spec("runstate_api") else "./sdk"
-        python = shlex.quote(sys.executable)
-        return _fail(
-            f"the MCP server needs version 2 of the Python package mcp ({error}). Install the `mcp` extra from a clone "
-            f"of the runstate repository:\n  with pip: {python} -m pip install '{project}[mcp]'\n"
-            f"  with uv:  uv {'tool install' if project == '.' else 'add'} '{project}[mcp]'",
-            EXIT_FAILED,
-        )
-    asyncio.run(serve(settings))
-    return 0
-
-
-def _check(settings: Settings, paths: Sequence[str]) -> int:
-    try:
-        conflicts = asyncio.run(find_conflicts(settings, paths))
-    except RunstateError as error:
-        return _fail(f"failed to check the locks: {error}", EXIT_FAILED)
-    if not conflicts:
-        return 0
-    remedy = "Wait until the holder unlocks. If you are the holder, pass its name in --agent or RUNSTATE_AGENT."
-    return _fail("\n".join([*conflicts, remedy]), EXIT_LOCKED)
 
 
 def _settings(arguments: argparse.Namespace) -> Settings:
@@ -128,6 +104,63 @@ def _settings(arguments: argparse.Namespace) -> Settings:
         idle_seconds=idle,
         repository=repository_name(root or Path.cwd()) if needs_repository else None,
     )
+
+
+def _serve(settings: Settings) -> int:
+    try:
+        from runstate.mcp.server import serve
+    except ImportError as error:
+        if (error.name or "").partition(".")[0] not in ("mcp", "pydantic"):
+            raise
+        project = "." if importlib.util.find_spec("runstate_api") else "./sdk"
+        python = shlex.quote(sys.executable)
+        return _fail(
+            f"the MCP server needs version 2 of the Python package mcp ({error}). Install the `mcp` extra from a clone "
+            f"of the runstate repository:\n  with pip: {python} -m pip install '{project}[mcp]'\n"
+            f"  with uv:  uv {'tool install' if project == '.' else 'add'} '{project}[mcp]'",
+            EXIT_FAILED,
+        )
+    asyncio.run(serve(settings))
+    return 0
+
+
+def _check(settings: Settings, paths: Sequence[str]) -> int:
+    """The command for pre-commit and editor hooks."""
+    try:
+        conflicts = asyncio.run(find_conflicts(settings, paths))
+    except RunstateError as error:
+        return _fail(f"failed to check the locks: {error}", EXIT_FAILED)
+    if not conflicts:
+        return 0
+    remedy = "Wait until the holder unlocks. If you are the holder, pass its name in --agent or RUNSTATE_AGENT."
+    return _fail("\n".join([*conflicts, remedy]), EXIT_LOCKED)
+
+
+async def find_conflicts(settings: Settings, paths: Sequence[str]) -> list[str]:
+    """Describe each lock that another agent holds on these files or in these directories. Raises RunstateError."""
+    if not paths:
+        return []
+    resolver = Resolver(settings.root or Path.cwd())
+    keys = {key: path for path in paths for key in resolver.covering_keys(path)}
+    session = Session(settings.client_options(process_holder()))
+    try:
+        run = await ScopesAPI(Space(session)).join(session.config.run)
+        claims = await list_claims(Space(session), run.id)
+    finally:
+        await run_async(session.close())
+    server = None if settings.agent else hooks.own_server()
+    conflicts = []
+    index = KeyIndex(keys)
+    for claim in claims:
+        if not index.overlapping(claim["key"]):
+            continue
+        session_id = claim["holderSession"]
+        if claim["holder"] == settings.agent or (server and session_id.startswith(hooks.session_prefix(server))):
+            hooks.note_activity(session_id)
+        else:
+            path = keys.get(claim["key"], split_key(claim["key"])[1])
+            conflicts.append(f"{path!r} is locked by {claim['holder']!r} since {claim['acquiredAt']}")
+    return conflicts
 
 
 def _fail(message: str, status: int) -> int:

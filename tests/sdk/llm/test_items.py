@@ -6,7 +6,7 @@ import random
 import pytest
 
 from runstate._core.identity.keys import hash_args
-from runstate.llm.adapters.recording.request_identity import EarlierRequests, identify
+from runstate.llm.adapters.recording.recorded_form import EarlierRequests, identify
 from runstate.llm.formats import items
 from runstate.llm.formats.embeddings import count_numbers
 from runstate.llm.formats.fields import object_at, parse

@@ -12,7 +12,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, TaskFailedError
 from runstate.llm import Meter
 from runstate.llm.adapters import other_libraries
-from runstate.llm.paid import is_paid_post
+from runstate.llm.requests import is_paid_post
 from tests.sdk.llm.test_charges import HOST, client_of, event, streaming
 from tests.sdk.llm.test_instrument import meter as meter
 from tests.sdk.llm.test_missed_calls import post, with_aiohttp, with_urllib

@@ -12,8 +12,7 @@ from runstate import ConfigError
 from runstate._core.values import money
 from runstate.llm import Meter, prices
 from runstate.llm.accounts.limits import Limits
-from runstate.llm.prices import Prices
-from runstate.llm.pricing.guesses import remedy_for
+from runstate.llm.prices import Prices, remedy_for
 from runstate.llm.usage import Demand, Usage
 from tests.sdk.support.fixtures import cases
 

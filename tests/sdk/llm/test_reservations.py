@@ -11,8 +11,8 @@ import pytest
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import BudgetExceededError, ConfigError, RetryLater, TaskFailedError, step
 from runstate._core.values import money
-from runstate.llm import stored_context
-from runstate.llm.accounts import reservations
+from runstate.llm import estimates
+from runstate.llm.accounts import accounting
 from runstate.llm.estimates import Estimator
 from runstate.llm.models import largest_image, largest_output
 from runstate.llm.prices import Prices
@@ -87,8 +87,8 @@ def test_a_job_that_resumes_in_another_process_counts_the_response_in_its_histor
 
     @step
     def change_worker():
-        if stored_context._tokens:
-            stored_context._tokens.clear()
+        if estimates._tokens:
+            estimates._tokens.clear()
             raise RetryLater(0)
 
     def research(_):
@@ -107,11 +107,11 @@ def test_a_job_that_resumes_in_another_process_counts_the_response_in_its_histor
 
 
 def test_only_the_latest_responses_are_remembered(monkeypatch):
-    monkeypatch.setattr(stored_context, "_tokens", type(stored_context._tokens)())
-    monkeypatch.setattr(stored_context, "RESPONSES_MAX", 1)
+    monkeypatch.setattr(estimates, "_tokens", type(estimates._tokens)())
+    monkeypatch.setattr(estimates, "RESPONSES_MAX", 1)
     for reference in ("older", "newer"):
-        stored_context.remember_context(Usage(3, 4, reference=reference))
-    assert [stored_context.context_tokens(reference) for reference in ("older", "newer")] == [None, 7]
+        estimates.remember_context(Usage(3, 4, reference=reference))
+    assert [estimates.context_tokens(reference) for reference in ("older", "newer")] == [None, 7]
 
 
 def test_ten_calls_without_an_output_limit_stay_within_the_budget_and_explain_their_wait_once(
@@ -122,8 +122,8 @@ def test_ten_calls_without_an_output_limit_stay_within_the_budget_and_explain_th
         assert may_answer.wait(HANG_SECONDS)
         return long_answer(request)
 
-    monkeypatch.setattr(reservations, "WAIT_SECONDS", 0.02)
-    monkeypatch.setattr(reservations, "LOOKUP_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(accounting, "WAIT_SECONDS", 0.02)
+    monkeypatch.setattr(accounting, "LOOKUP_INTERVAL_SECONDS", 0)
     billed = []
     may_answer = threading.Event()
     with thinking_client(cluster, provider, max_output_tokens=30_000) as http, ThreadPoolExecutor(10) as threads:
@@ -146,13 +146,13 @@ def test_a_wait_for_a_slot_is_not_blamed_on_the_reservation(cluster, caplog, mon
         await original(*arguments)
         checked.set()
 
-    original = reservations.WaitCheck._check
+    original = accounting.WaitCheck._check
     checked = threading.Event()
-    monkeypatch.setattr(reservations.WaitCheck, "_check", check)
+    monkeypatch.setattr(accounting.WaitCheck, "_check", check)
     meter = cluster.meter(concurrency=1, provider="openai")
     with ThreadPoolExecutor(1) as threads, meter.client(transport=httpx2.MockTransport(long_answer)) as http:
         with meter.call("gpt-4o", input_tokens=1, max_output_tokens=1):
-            monkeypatch.setattr(reservations, "WAIT_SECONDS", 0.02)
+            monkeypatch.setattr(accounting, "WAIT_SECONDS", 0.02)
             waiting = threads.submit(http.post, URL, json={**REQUEST, "model": "gpt-4o"})
             assert checked.wait(HANG_SECONDS)
         assert waiting.result(HANG_SECONDS).is_success

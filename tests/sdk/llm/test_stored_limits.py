@@ -4,7 +4,7 @@ import pytest
 
 from runstate import BudgetExceededError, ConfigError, ConflictError, TimeoutError
 from runstate.llm import Meter
-from runstate.llm.accounts import stored_limits
+from runstate.llm.accounts import limits
 
 PRICES = {"small": {"input": 0, "output": 1000}, "large": {"input": 0, "output": 1000}}
 
@@ -64,7 +64,7 @@ def test_meter_follows_a_budget_that_is_created_and_deleted_later(cluster, monke
     spend_a_dollar(early)
     cluster.rs.setup(budgets={"llm": 5})
     with monkeypatch.context() as patched:
-        patched.setattr(stored_limits, "REFRESH_SECONDS", 0)
+        patched.setattr(limits, "REFRESH_SECONDS", 0)
         spend_a_dollar(early)
     assert cluster.money() == (1, 0)
     cluster.rs.budgets.delete("llm")
@@ -72,7 +72,7 @@ def test_meter_follows_a_budget_that_is_created_and_deleted_later(cluster, monke
 
 
 def test_model_without_a_price_is_refused_only_while_the_stored_budget_exists(cluster, monkeypatch):
-    monkeypatch.setattr(stored_limits, "REFRESH_SECONDS", 0)
+    monkeypatch.setattr(limits, "REFRESH_SECONDS", 0)
     cluster.rs.setup(budgets={"llm": 5})
     free = meter(cluster)
     with pytest.raises(ConfigError, match="price"):

@@ -6,7 +6,7 @@ from dataclasses import replace
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import UnavailableError
 from runstate._core.session.session import Space
-from runstate.mcp.check import find_conflicts
+from runstate.mcp.command import find_conflicts
 from runstate.mcp.settings import REQUEST_SECONDS
 from tests.sdk.mcp.support import in_loop, serving, two_agents, until
 from tests.sdk.support.proxy import Proxy

@@ -9,7 +9,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate.config import DEFAULT_ATTEMPT_SECONDS
 
 LONG_TIMERS = {
-    "runstate.llm.accounts.stored_limits.REFRESH_SECONDS": 3600,
+    "runstate.llm.accounts.limits.REFRESH_SECONDS": 3600,
     "runstate.runs.run.POLL_INTERVAL_SECONDS": 3600,
     "runstate._core.transport.retrying.FIRST_ATTEMPT_SECONDS": DEFAULT_ATTEMPT_SECONDS,
     "runstate._core.transport.http.CONNECT_SECONDS": HANG_SECONDS,

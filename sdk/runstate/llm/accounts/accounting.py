@@ -4,40 +4,47 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import os
 from collections import defaultdict
-from collections.abc import Callable, Hashable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import Context
 from dataclasses import dataclass, field
 
 from runstate._core.resources.declarations import declare
-from runstate._core.resources.lookup import Resource, forget
+from runstate._core.resources.lookup import Resource, forget, put_by_name, with_named
 from runstate._core.runtime import clock, native
 from runstate._core.runtime.checking import refuse_in_check
 from runstate._core.runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._core.runtime.reporting import report
+from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate._core.values import money
 from runstate._core.work.charges import note_refusal
 from runstate._core.work.job_context import confirm_attempt, raise_if_attempt_ended
+from runstate.durable.history.rules import HANDLER
+from runstate.durable.state.refusing import failing_job
 from runstate.durable.state.routines import ROUTINE
 from runstate.durable.warnings.idle_meters import IDLE_METERS
-from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoundError, ValidationError
+from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoundError, RunstateError, ValidationError
 from runstate.limits.holds import Hold, acquire_hold
 from runstate.llm.accounts import pauses
-from runstate.llm.accounts.bypass import BypassCheck
-from runstate.llm.accounts.limits import Limit, Limits
-from runstate.llm.accounts.reservations import WaitCheck, explain_refusal, explain_unlimited
+from runstate.llm.accounts.limits import Limit, Limits, forget_stored
 from runstate.llm.accounts.settlements import Fields, Terms, units
-from runstate.llm.accounts.stored_limits import forget_stored
 from runstate.llm.estimates import Estimator
+from runstate.llm.models import undated
 from runstate.llm.prices import Price, Prices
+from runstate.llm.refusals import before_sending
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
 from runstate.runs.owners import check_budgets, check_run
 from runstate.runs.run import Run
 
 IDLE_SECONDS = 300.0  # a response that its caller does not read for this long counts as abandoned
 MODEL_CHARACTERS = 256
+WAIT_SECONDS = 1.0  # a shorter wait needs no explanation
+LOOKUP_INTERVAL_SECONDS = 60.0  # of `WaitCheck`
+FIRST_INTERVAL_SECONDS = 60.0  # of `BypassCheck`
 
 
 @dataclass(eq=False)
@@ -55,9 +62,9 @@ class Account:
     bypass: BypassCheck | None
     estimators: defaultdict[str, Estimator] = field(default_factory=lambda: defaultdict(Estimator))
     warned: set[Hashable] = field(default_factory=set)
-    waits: WaitCheck = field(default_factory=WaitCheck)
 
     def __post_init__(self) -> None:
+        self.waits = WaitCheck()
         self.limits.check_at_serve(self.run.space)
 
     def has_budget(self) -> bool:
@@ -71,6 +78,22 @@ class Account:
         if key not in self.warned:
             self.warned.add(key)
             report(f"{self.label}: {message}")
+
+    def require_step(self, what: str, alternative: str = "") -> None:
+        """Like `warn_if_unrecorded`, for a paid call. Outside a step, it raises ConfigError and fails the job."""
+        refuse_in_check(f"uses {what}")
+        routine = ROUTINE.get()
+        if (
+            routine is not None
+            and routine.number == HANDLER
+            and not routine.execution.store.origin.has_bare_meter_calls
+        ):
+            with before_sending():
+                raise failing_job(
+                    f"{self.label}: a durable job does not record {what}, so each replay would pay again. Move it into "
+                    f"a @runstate.step that returns the response{alternative and ', or '}{alternative}."
+                )
+        self.warn_if_unrecorded(what, alternative)
 
     def warn_if_unrecorded(self, what: str, alternative: str = "") -> None:
         """Warn if a durable job makes a call that its history cannot record, unless a step's result covers it.
@@ -247,7 +270,7 @@ class Ticket:
                 # Only this second request counts as the key's refusal.
                 if "key" not in error.details or not tentative:
                     likely = self._price(self._estimator, strict=False).amount
-                    refusal = await explain_refusal(
+                    refusal = await _explain_refusal(
                         space, error, reserved=self._reserve.amount, likely=likely, unlimited=self._explain_unlimited()
                     )
                     note_refusal(refusal, is_cap=True)
@@ -277,7 +300,11 @@ class Ticket:
         """Return the cause and the remedy, if the call reserves its model's largest output."""
         if self._prices is None or self.demand.output_limit is not None or not self.account.strict:
             return None
-        return explain_unlimited(self.demand.model, self._prices.output_bound(self.demand), self._reserve.amount)
+        return (
+            f"A request for model {self.demand.model!r} has no output limit, so it reserves "
+            f"{money.text(self._reserve.amount)} for up to {self._prices.output_bound(self.demand)} output tokens. "
+            "Set an output limit in the request, such as max_tokens, or raise the budget."
+        )
 
     def _explaining_wait(self) -> AbstractContextManager[None]:
         if (cause := self._explain_unlimited()) is None:
@@ -415,3 +442,116 @@ class Ticket:
 
 def _version(resource: Resource) -> tuple[str, int | None]:
     return resource["id"], resource.get("unitsLimit")
+
+
+# ------------------------------------------------------------------ explanations, on the private loop
+
+
+async def _explain_refusal(
+    space: Space, error: BudgetExceededError, *, reserved: int, likely: int, unlimited: str | None
+) -> BudgetExceededError:
+    """Return a budget's refusal with its remedies. It is `exhausted` if the reservation exceeds the whole limit.
+
+    Args:
+        space: The space.
+        error: The cluster's error.
+        reserved: The amount that was refused.
+        likely: The amount that `reserve="estimate"` would reserve.
+        unlimited: The result of `Ticket._explain_unlimited`, if that is the cause of the amount.
+    """
+    remedies = [unlimited] if unlimited else []
+    details = error.details
+    if "key" not in details and await _exceeds_limit(space, details["name"], reserved):
+        details = {**details, "exhausted": True}
+    with suppress(ConfigError):  # an overdrawn budget has a negative amount
+        if likely < reserved and likely <= money.parse(details.get("available", ""), "available"):
+            remedies.append(
+                "The meter reserves a call's worst-case price. To reserve its expected price of "
+                f'{money.text(likely)} instead, pass reserve="estimate".'
+            )
+    message = " ".join([f"{error.message.removesuffix('.')}.", *remedies]) if remedies else error.message
+    return BudgetExceededError(
+        message, code=error.code, status=error.status, request_id=error.request_id, details=details
+    )
+
+
+async def _exceeds_limit(space: Space, budget: str, amount: int) -> bool:
+    """Read the limit again, because a job must not fail for good over one that has been raised."""
+    with suppress(RunstateError):
+        found = await put_by_name(space, "budgets", budget, {})
+        return amount > int(found["limitMinor"]) * money.minor_unit(found["scale"])
+    return False
+
+
+class WaitCheck:
+    """Warns once if one meter's requests without an output limit wait for money.
+
+    A request that waits does not learn what it waits for, so this reads the budgets, at most once a minute.
+    """
+
+    def __init__(self) -> None:
+        self._due_at = 0.0
+
+    @contextmanager
+    def watching(self, space: Space, budgets: Sequence[str], warn: Callable[[str], None]) -> Iterator[None]:
+        """Call `warn` with the name of a budget that has waiters, if the block takes long."""
+
+        def start() -> None:
+            if clock.monotonic() >= self._due_at:
+                self._due_at = clock.monotonic() + LOOKUP_INTERVAL_SECONDS
+                private_loop().spawn_daemon(self._check(space, budgets, warn))
+
+        # In an empty context, so that the lookup is no part of the caller's job or trace.
+        timer = asyncio.get_running_loop().call_later(WAIT_SECONDS, start, context=Context())
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    async def _check(self, space: Space, budgets: Sequence[str], warn: Callable[[str], None]) -> None:
+        with suppress(RunstateError):
+            for name in budgets:
+                reply = await with_named(
+                    space, "budgets", name, lambda found: space.request("GET", f"/budgets/{found['id']}")
+                )
+                if reply.body.get("waiting"):
+                    self._due_at = math.inf
+                    warn(name)
+                    return
+
+
+class BypassCheck:
+    """Warns about a meter that spends freely beside another that charges the same model to a budget of another name.
+
+    The lookups become rarer, but never end, because another meter may start at any time.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.due_at = 0.0
+        self._interval_seconds = FIRST_INTERVAL_SECONDS
+
+    def note_call(self, space: Space, model: str, budgets: Sequence[Limit]) -> None:
+        """Start a lookup in the background, if one is due. Runs on the private loop."""
+        now = clock.monotonic()
+        if now >= self.due_at and not budgets:
+            self.due_at = now + self._interval_seconds
+            self._interval_seconds *= 2
+            # In an empty context, so that a lookup that finds nothing is no error in the caller's trace.
+            Context().run(private_loop().spawn_daemon, self._check(space, model))
+
+    async def _check(self, space: Space, model: str) -> None:
+        if (budget := await self._find(space, model)) is not None:
+            self.due_at = math.inf
+            report(
+                f"meter {self._name!r}: its calls are neither limited by budget {budget!r} nor charged to it. Name it "
+                "in budgets=, as the other meters do. If this one should charge nothing, pass budgets={}."
+            )
+
+    async def _find(self, space: Space, model: str) -> str | None:
+        """Return a budget that other meters charge for the model."""
+        with suppress(RunstateError):
+            for row in (await space.request("GET", "/spending", query={"by": "model"})).body["spending"]:
+                if row["kind"] == "MODEL" and undated(row["name"]) == undated(model):
+                    return str(row["budget"])
+        return None

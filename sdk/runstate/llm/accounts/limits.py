@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -10,13 +10,13 @@ from typing import Any, Literal
 
 from runstate._core.identity.keys import check_name
 from runstate._core.resources.declarations import Declaration
+from runstate._core.runtime import clock
 from runstate._core.session.session import Space
 from runstate._core.values import money
 from runstate.config.units import Amount, check_count
 from runstate.errors import ConfigError
 from runstate.limits.budget_settings import declared_budget_settings, parse_budget
-from runstate.llm.accounts.stored_limits import read_stored
-from runstate.llm.pricing.model_names import find_entry
+from runstate.llm.models import find_entry
 from runstate.runs.spending import note_declared
 
 # A hold waits for the first quota that is short, so the narrowest come first.
@@ -26,6 +26,7 @@ _ORDER = (*QUOTAS, "concurrency", "budget")
 BUDGET_OPTIONS = ("limit", "per", "by", "warn_at")
 BUDGETS_PER_CALL = 4
 SHARED_COOLDOWN = "llm:cooldown"  # a meter without quotas uses its name as the key
+REFRESH_SECONDS = 10.0  # another process can create a limit at any time
 
 Pause = Literal["short", "long"]
 ALL_PAUSES: tuple[Pause, ...] = ("short", "long")
@@ -95,7 +96,7 @@ class Limits:
 
     async def refresh(self, space: Space) -> None:
         """Add the limits that are stored under the meter's name. Runs on the private loop."""
-        names = (await read_stored(space, self._name, self._declared_names)).names
+        names = (await _read_stored(space, self._name, self._declared_names)).names
         if self._charges_nothing:
             names = {**names, "budgets": []}
         if names != self._stored_names:
@@ -149,22 +150,27 @@ def _has_quota(limits: list[Limit]) -> bool:
     return any(limit.kind == "allowances" for limit in limits)
 
 
-def _parse_stored(meter: str, names: Mapping[str, list[str]]) -> dict[str, list[Limit]]:
-    """Return the stored limits by model. Those of all models are under ""."""
-    found: dict[str, list[Limit]] = {}
-    for name in names["budgets"]:
-        found.setdefault(name[len(meter) + 1 :], []).append(Limit("budget", "budgets", name, {}))
-    for kind, options, pauses in (("allowances", QUOTAS, ALL_PAUSES), ("permits", ("concurrency",), ())):
-        for name in names[kind]:
-            model, _, option = name[len(meter) + 1 :].rpartition(":")
-            if option in options:
-                found.setdefault(model, []).append(Limit(option, kind, name, {}, pauses))
-    return found
-
-
 def cooldown_quota(name: str, key: str, pauses: tuple[Pause, ...]) -> Limit:
     """Return a quota that never runs short, and only carries cooldowns."""
     return Limit("cooldown", "allowances", name, _bucket(1_000_000, 1), pauses, key)
+
+
+def _checked(limits: list[Limit]) -> list[Limit]:
+    """Return the resources of one call, if one hold can take all its budgets."""
+    names = [limit.name for limit in limits if limit.kind == "budgets"]
+    if repeated := [name for name in names if names.count(name) > 1]:
+        raise ConfigError(
+            f"budgets: {repeated[0]!r} is also the name of the budget that budget= declares; remove one of them"
+        )
+    if len(names) > BUDGETS_PER_CALL:
+        raise ConfigError(
+            f"budgets: a call can be charged to at most {BUDGETS_PER_CALL} budgets, but would have {len(names)}: "
+            f"{', '.join(names)}"
+        )
+    return limits
+
+
+# ------------------------------------------------------------------ the meter's options
 
 
 def _parse(prefix: str, options: Mapping[str, Any], where: str) -> list[Limit]:
@@ -198,21 +204,6 @@ def _parse_budgets(budgets: Mapping[str, Amount | Mapping[str, Any]] | None) -> 
     return limits
 
 
-def _checked(limits: list[Limit]) -> list[Limit]:
-    """Return the resources of one call, if one hold can take all its budgets."""
-    names = [limit.name for limit in limits if limit.kind == "budgets"]
-    if repeated := [name for name in names if names.count(name) > 1]:
-        raise ConfigError(
-            f"budgets: {repeated[0]!r} is also the name of the budget that budget= declares; remove one of them"
-        )
-    if len(names) > BUDGETS_PER_CALL:
-        raise ConfigError(
-            f"budgets: a call can be charged to at most {BUDGETS_PER_CALL} budgets, but would have {len(names)}: "
-            f"{', '.join(names)}"
-        )
-    return limits
-
-
 def _whole_cents(budget: Amount, what: str) -> str:
     """Return the budget as a decimal string. Raises ConfigError instead of rounding it."""
     if isinstance(budget, Mapping):
@@ -236,3 +227,51 @@ def _bucket(units: int, seconds: int) -> dict[str, Any]:
 
 def _name(prefix: str, option: str) -> str:
     return check_name(f"{prefix}:{option}", f"Meter: its name followed by ':{option}'")
+
+
+# ------------------------------------------------------------------ stored limits
+
+
+@dataclass(frozen=True)
+class _StoredLimits:
+    """The names of a meter's resources, by their collection in the HTTP API. `read_at` is by `clock.monotonic`."""
+
+    names: Mapping[str, list[str]]
+    read_at: float
+
+
+async def _read_stored(space: Space, meter: str, declared: Hashable) -> _StoredLimits:
+    """Return a recent list of the limits under a meter's name, which the meter applies even if it omits them.
+
+    Only meters that declare the same limits share a list, because one that was read for another meter may be older than
+    the limits which that meter has created.
+    """
+
+    async def read() -> _StoredLimits:
+        reply = await space.request("GET", "/limits", query={"name": meter})
+        return _StoredLimits(reply.body, clock.monotonic())
+
+    key = "stored limits", meter, declared
+    stored = await space.cached(key, read)
+    if clock.monotonic() - stored.read_at < REFRESH_SECONDS:
+        return stored
+    space.session.cache.discard(lambda value: value is stored)
+    return await space.cached(key, read)
+
+
+def forget_stored(space: Space) -> None:
+    """Make the next calls read their lists again, because a limit may have been deleted."""
+    space.session.cache.discard(lambda value: isinstance(value, _StoredLimits))
+
+
+def _parse_stored(meter: str, names: Mapping[str, list[str]]) -> dict[str, list[Limit]]:
+    """Return the stored limits by model. Those of all models are under ""."""
+    found: dict[str, list[Limit]] = {}
+    for name in names["budgets"]:
+        found.setdefault(name[len(meter) + 1 :], []).append(Limit("budget", "budgets", name, {}))
+    for kind, options, pauses in (("allowances", QUOTAS, ALL_PAUSES), ("permits", ("concurrency",), ())):
+        for name in names[kind]:
+            model, _, option = name[len(meter) + 1 :].rpartition(":")
+            if option in options:
+                found.setdefault(model, []).append(Limit(option, kind, name, {}, pauses))
+    return found

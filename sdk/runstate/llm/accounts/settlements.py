@@ -12,8 +12,7 @@ from runstate._core.values import money
 from runstate.llm.accounts.limits import Limit
 from runstate.llm.accounts.pauses import length_of
 from runstate.llm.estimates import Estimator
-from runstate.llm.prices import Price, Prices
-from runstate.llm.pricing.guesses import remedy_for
+from runstate.llm.prices import Price, Prices, remedy_for
 from runstate.llm.usage import Demand, Outcome, PartialUsage, Usage
 
 COOLDOWN_SECONDS = (1, 3600)

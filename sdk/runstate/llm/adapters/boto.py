@@ -1,7 +1,12 @@
-"""Meter a boto3 client of Bedrock, which does not use httpx, through botocore's events."""
+"""Meter a boto3 client of Bedrock, which does not use httpx.
+
+By default, hooks on botocore's events meter each request. With `record=True`, the signed request passes through the
+meter's transport instead, which records it in a durable job.
+"""
 
 from __future__ import annotations
 
+import importlib
 import io
 import weakref
 from collections.abc import Iterator
@@ -11,18 +16,19 @@ from urllib.parse import unquote, urlsplit
 from runstate._core.runtime import clock
 from runstate.errors import ConfigError
 from runstate.llm.accounts.accounting import Ticket
-from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.bodies import derive
+from runstate.llm.adapters.clients import library_of
+from runstate.llm.adapters.exchanges import MeteredTransport, Metering
 from runstate.llm.adapters.other_libraries import expect_attached_request
-from runstate.llm.adapters.recorded_boto import RecordingSender, never_connected
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import Format
 from runstate.llm.formats.fields import at, object_at, parse
 from runstate.llm.formats.rate_limits import rate_limited
 from runstate.llm.refusals import before_sending
-from runstate.llm.unrecorded import require_step
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN
 
 _SERVICE = "bedrock-runtime"
+_NOT_SENT = ("EndpointConnectionError", "ConnectTimeoutError", "ProxyConnectionError")
 
 # For each client, the IDs of its meters, and whether each records.
 _attached: weakref.WeakKeyDictionary[Any, set[tuple[int, bool]]] = weakref.WeakKeyDictionary()
@@ -40,11 +46,20 @@ def attach(metering: Metering, client: Any, *, record: bool) -> None:
             "charged. Attach one meter, and pass that any further budgets=."
         )
     if record:
-        sender = RecordingSender(metering, client)
+        sender = _RecordingSender(metering, client)
         client.meta.events.register_last(f"before-send.{_SERVICE}", sender.send, unique_id="runstate-record")
     else:
         _register(_Hooks(metering), client.meta.events)
     _attached[client] = meters
+
+
+def _never_connected(error: Exception) -> bool:
+    """Return whether an error of botocore shows that the provider got no request."""
+    errors = importlib.import_module("botocore.exceptions")
+    return isinstance(error, tuple(getattr(errors, name) for name in _NOT_SENT))
+
+
+# ------------------------------------------------------------------ hooks
 
 
 def _register(hooks: _Hooks, events: Any) -> None:
@@ -84,7 +99,7 @@ class _Hooks:
             api = self._metering.api_of(url.netloc, unquote(url.path), content)
         if api is None:
             return
-        require_step(self._metering.account, "a call of a boto3 client", "pass record=True to meter.attach")
+        self._metering.account.require_step("a call of a boto3 client", "pass record=True to meter.attach")
         with before_sending():
             headers = {name.lower(): value for name, value in request.headers.items()}
             ticket = self._metering.ticket(api, request.url, object_at(parse(content)), content, headers)
@@ -105,7 +120,7 @@ class _Hooks:
             return
         ticket = exchange.ticket
         if exception is not None:
-            if never_connected(exception):
+            if _never_connected(exception):
                 ticket.outcome = NOT_SENT
         elif response_dict["status_code"] >= 300:
             headers = {name.lower(): value for name, value in response_dict["headers"].items()}
@@ -176,3 +191,85 @@ def _typed(event: dict[str, Any]) -> dict[str, Any]:
     """Return an event as `readers.FrameReader` would."""
     kind = next(iter(event))
     return object_at(parse(event[kind].get("bytes", b""))) if kind == "chunk" else {**event[kind], "type": kind}
+
+
+# ------------------------------------------------------------------ record=True
+
+
+class _RecordingSender:
+    """Translates between botocore and the meter's transport, on both sides of that."""
+
+    def __init__(self, metering: Metering, client: Any) -> None:
+        # Only the client's own session has its proxies, certificates and timeouts.
+        self._session: Any = getattr(getattr(client, "_endpoint", None), "http_session", None)
+        if self._session is None:
+            raise ConfigError("attach: record=True cannot find the connections of this client; install boto3 1.45")
+        self._http = library_of(None, sync=True)
+        self._aws = importlib.import_module("botocore.awsrequest")
+        self._metered = MeteredTransport(self._http, metering, self)
+
+    def send(self, request: Any, **_: Any) -> Any:
+        """Handle the event `before-send`, whose result botocore takes as the response."""
+        content = request.body.read() if hasattr(request.body, "read") else request.body
+        outgoing = self._http.Request(
+            request.method, request.url, headers=dict(request.headers), content=content, extensions={"aws": request}
+        )
+        reply = self._metered.handle_request(outgoing)
+        if "eventstream" not in reply.headers.get("content-type", ""):
+            reply.read()
+        return self._aws.AWSResponse(request.url, reply.status_code, dict(reply.headers), _RawResponse(reply))
+
+    def handle_request(self, outgoing: Any) -> Any:
+        """Send a request that the meter has admitted."""
+        original = outgoing.extensions["aws"]
+        request = self._aws.AWSPreparedRequest(
+            original.method,
+            original.url,
+            self._aws.HeadersDict(outgoing.headers),
+            outgoing.content,
+            original.stream_output,
+        )
+        try:
+            reply = self._session.send(request)
+        except Exception as error:
+            if _never_connected(error):
+                with before_sending():
+                    raise
+            raise
+        if request.stream_output:
+            body = derive(_Download, self._http.SyncByteStream)(reply.raw, reply.headers.get("content-length"))
+        else:
+            body = self._http.ByteStream(reply.content)
+        return self._http.Response(reply.status_code, headers=dict(reply.headers), stream=body)
+
+
+class _Download:
+    """A urllib3 response as the body of an httpx one."""
+
+    def __init__(self, raw: Any, length: str | None) -> None:
+        self._raw = raw
+        self._length = length
+
+    def __iter__(self) -> Iterator[bytes]:
+        yield from self._raw.stream()
+        # botocore turns urllib3's check off, and its own check does not see this body.
+        if self._length is not None and self._raw.tell() < int(self._length):
+            errors = importlib.import_module("botocore.exceptions")
+            raise errors.IncompleteReadError(actual_bytes=self._raw.tell(), expected_bytes=int(self._length))
+
+    def close(self) -> None:
+        self._raw.close()
+
+
+class _RawResponse(io.BytesIO):
+    """An httpx response with the methods that botocore calls on a urllib3 one."""
+
+    def __init__(self, reply: Any) -> None:
+        super().__init__(reply.content if reply.is_closed else b"")
+        self._reply = reply
+
+    def stream(self) -> Any:
+        return self._reply.iter_bytes()
+
+    def close(self) -> None:
+        self._reply.close()

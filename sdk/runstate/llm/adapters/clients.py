@@ -14,8 +14,7 @@ from typing import Any
 from runstate.config.forward_proxy import is_exempt
 from runstate.errors import ConfigError
 from runstate.llm.adapters.bodies import derive
-from runstate.llm.adapters.metering import Metering
-from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
+from runstate.llm.adapters.exchanges import AsyncMeteredTransport, MeteredTransport, Metering
 
 LIBRARIES = ("httpx2", "httpx")
 _CONNECTION_OPTIONS = ("verify", "cert", "http1", "http2", "limits", "proxy")

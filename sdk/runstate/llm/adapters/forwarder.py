@@ -21,7 +21,6 @@ from runstate import errors
 from runstate._core.runtime.reporting import escape_record
 from runstate.llm import requests
 from runstate.llm.accounts.accounting import Account
-from runstate.llm.paid import is_paid_post
 from runstate.llm.servers import ENDPOINTS
 
 HOST = "127.0.0.1"
@@ -118,7 +117,8 @@ class Forwarder:
             ended.set_result(None)
 
     async def _forward(self, request: web.Request, outgoing: Any) -> web.StreamResponse:
-        is_paid = requests.api_of(outgoing.url.path) is not None or is_paid_post(outgoing.url.host, outgoing.url.path)
+        url = outgoing.url
+        is_paid = requests.api_of(url.path) is not None or requests.is_paid_post(url.host, url.path)
         is_call = outgoing.method == "POST" and is_paid
         self.calls += is_call
         try:
@@ -127,14 +127,14 @@ class Forwarder:
             self._note_refusal(error, is_call=is_call)
             return _refusal(error)
         except self._http.HTTPError as error:
-            return _error(502, self._explain(error, outgoing.url.host))
+            return _error(502, self._explain(error, url.host))
         try:
             if is_call and not isinstance(self.refusal, _FINAL):
                 self.refusal = None
             if 300 <= reply.status_code < 400 and "location" in reply.headers:  # following it would bypass the meter
-                return _error(502, f"{outgoing.url.host} redirected the request; give the endpoint the final URL")
-            if is_call and reply.status_code == 404 and not _VERSIONED.search(path := outgoing.url.path):
-                return _error(404, f"{outgoing.url.host} did not find {path}; the provider's URL may need /v1")
+                return _error(502, f"{url.host} redirected the request; give the endpoint the final URL")
+            if is_call and reply.status_code == 404 and not _VERSIONED.search(url.path):
+                return _error(404, f"{url.host} did not find {url.path}; the provider's URL may need /v1")
             return await self._relay(request, reply)
         finally:
             await reply.aclose()

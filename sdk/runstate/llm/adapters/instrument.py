@@ -21,10 +21,8 @@ from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.adapters import other_libraries
 from runstate.llm.adapters.clients import LIBRARIES
-from runstate.llm.adapters.metering import WEBSOCKETS, Metering
-from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
+from runstate.llm.adapters.exchanges import WEBSOCKETS, AsyncMeteredTransport, MeteredTransport, Metering
 from runstate.llm.nesting import is_metered
-from runstate.llm.paid import is_model_socket, is_paid_host, is_paid_post
 from runstate.llm.refusals import before_sending
 from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, further_paths_on
 from runstate.runs.patches import patch
@@ -200,7 +198,7 @@ def _observe_other_library(server: Server, path: str, library: str, remedy: str)
         is_provider = found is not None or _is_checked_provider(server)
         if is_provider and requests.is_model_path(path):
             _report(found, server, cause, remedy, is_covered=True)
-        elif is_provider and is_paid_post(server[0], path):
+        elif is_provider and requests.is_paid_post(server[0], path):
             _report(found, server, cause, "Wrap them in meter.call(...)", is_covered=True)
         else:
             _report_if_model_call(found or _expecting(server), server, path, None, cause, remedy)
@@ -211,10 +209,10 @@ def _observe_socket(server: Server, path: str) -> None:
     if not (_instrumented or is_checking()) or is_metered() or server in ENDPOINTS:
         return
     with before_sending():
-        found = _covering(server, path, partial(is_model_socket, path))
+        found = _covering(server, path, partial(requests.is_model_socket, path))
         if found is not None or _is_checked_provider(server):
             _report(found, server, *WEBSOCKETS, is_covered=True)
-        elif is_model_socket(path):
+        elif requests.is_model_socket(path):
             _report(_expecting(server), server, *WEBSOCKETS)
 
 
@@ -249,4 +247,4 @@ def _report(metering: Metering | None, server: Server, cause: str, remedy: str, 
     refuse_in_check(f"makes a model call to {host} that no meter records")
     if metering is not None:
         name = host if port in (80, 443) else f"{host}:{port}"
-        metering.report_missed(name, cause, remedy, is_paid=is_covered or is_paid_host(host))
+        metering.report_missed(name, cause, remedy, is_paid=is_covered or requests.is_paid_host(host))

@@ -1,20 +1,21 @@
-"""Summarize a response as its text and its tool calls, so that the readers of a history need to know no API format.
+"""Find what people read in a call, so that histories and streams need to know no API format.
 
-Each reader takes a whole response or one event of a stream, and accepts any JSON. Reasoning and media are left out.
+That is the text, the tool calls and the reasoning of a response, and the results of tools in a request. Media are left
+out. Each reader takes a whole response or one event of a stream, and accepts any JSON.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+import json
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 from runstate.durable.history.content import shorten
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
-from runstate.llm.formats.tool_results import as_text
 from runstate.llm.usage import Api
-from runstate.streams.call_parts import StreamedCall
+from runstate.streams.call_parts import StreamedCall, ToolResult
 from runstate.streams.parts import Part
 
 TEXT_CHARACTERS = 4_000
@@ -31,6 +32,7 @@ _PROGRAM_CALLS = (
     "local_shell_call",
     "apply_patch_call",
 )
+_SEPARATOR = "\n\n"
 
 
 @dataclass
@@ -46,7 +48,7 @@ class _ToolCall:
 
 
 class Summary:
-    """Collects what one response says. `part` gets the text of its first choice as that arrives.
+    """Collects the text and the tool calls of one response. `part` gets the text of its first choice as that arrives.
 
     Attributes:
         streamed_choices: The choices of a chat completion that have had text or a tool call in a delta.
@@ -124,7 +126,12 @@ class Summary:
 
 
 def _arguments(call: _ToolCall) -> str:
-    return as_text("".join(call.pieces) or call.arguments or {})
+    return _as_text("".join(call.pieces) or call.arguments or {})
+
+
+def _as_text(value: Any) -> str:
+    """Return a string itself, and any other value as JSON."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
@@ -235,3 +242,151 @@ _READERS: dict[Api, Callable[[Summary, Json], None]] = {
     "interactions": _read_interactions,
     "converse": _read_converse,
 }
+
+# ------------------------------------------------------------------ reasoning
+
+
+def reasoning_in(api: Api, event: Json, *, is_first: bool) -> str:
+    """Return what an event adds to the reasoning of its first choice. `is_first` says that there was none before.
+
+    Its readers yield each text with whether that is a delta, because the last event of some streams repeats all deltas
+    in whole blocks. Signatures and encrypted blocks are in other fields.
+    """
+    read = _REASONING_READERS.get(api)
+    found = [] if read is None else [(text, is_delta) for text, is_delta in read(event) if text]
+    deltas = "".join(text for text, is_delta in found if is_delta)
+    return deltas or (_SEPARATOR.join(text for text, _ in found) if is_first else "")
+
+
+def _chat_reasoning(event: Json) -> Iterator[tuple[str, bool]]:
+    for choice in objects_at(event, "choices"):
+        for name in ("delta", "message") if count_at(choice, "index") == 0 else ():
+            message = object_at(choice, name)
+            yield text_at(message, "reasoning_content") or text_at(message, "reasoning"), name == "delta"
+            for block in objects_at(message, "content"):  # Mistral
+                yield "".join(text_at(part, "text") for part in objects_at(block, "thinking")), name == "delta"
+
+
+def _responses_reasoning(event: Json) -> Iterator[tuple[str, bool]]:
+    kind = text_at(event, "type")
+    if kind in ("response.reasoning_summary_text.delta", "response.reasoning_text.delta"):
+        yield text_at(event, "delta"), True
+    elif kind == "response.reasoning_summary_part.added" and count_at(event, "summary_index"):
+        yield _SEPARATOR, True
+    elif event.get("object") != "response.compaction":
+        for item in objects_at(event, "output") or objects_at(event, "response", "output"):
+            if item.get("type") == "reasoning":
+                for part in objects_at(item, "summary") or objects_at(item, "content"):
+                    yield text_at(part, "text"), False
+
+
+def _messages_reasoning(event: Json) -> Iterator[tuple[str, bool]]:
+    for block in objects_at(event, "content") or objects_at(event, "message", "content"):
+        yield text_at(block, "thinking"), False
+    yield text_at(event, "content_block", "thinking") or text_at(event, "delta", "thinking"), True
+
+
+def _gemini_reasoning(event: Json) -> Iterator[tuple[str, bool]]:
+    for candidate in objects_at(event, "candidates"):
+        for part in objects_at(candidate, "content", "parts") if count_at(candidate, "index") == 0 else ():
+            if part.get("thought"):
+                yield text_at(part, "text"), True
+
+
+def _interactions_reasoning(event: Json) -> Iterator[tuple[str, bool]]:
+    for step in objects_at(event, "steps") or objects_at(event, "outputs") or [object_at(event, "step")]:
+        for part in objects_at(step, "summary") if step.get("type") == "thought" else ():
+            yield text_at(part, "text"), "step" in event
+    if at(event, "delta", "type") == "thought_summary":
+        yield text_at(event, "delta", "content", "text"), True
+
+
+def _converse_reasoning(event: Json) -> Iterator[tuple[str, bool]]:
+    for block in objects_at(event, "output", "message", "content"):
+        yield text_at(block, "reasoningContent", "reasoningText", "text"), False
+    yield text_at(event, "delta", "reasoningContent", "text"), True
+
+
+_REASONING_READERS: dict[Api, Callable[[Json], Iterator[tuple[str, bool]]]] = {
+    "chat": _chat_reasoning,
+    "responses": _responses_reasoning,
+    "messages": _messages_reasoning,
+    "gemini": _gemini_reasoning,
+    "interactions": _interactions_reasoning,
+    "converse": _converse_reasoning,
+}
+
+# ------------------------------------------------------------------ the results of tools
+
+_Item = StreamedCall | ToolResult
+
+
+def latest_results(body: Json) -> list[ToolResult]:
+    """Return the results after the last call. Frameworks may shorten earlier ones, which must not change the stream."""
+    results: list[ToolResult] = []
+    calls: list[StreamedCall] = []
+    for item in _items_backwards(body):
+        if isinstance(item, StreamedCall):
+            calls.append(item)
+        elif calls:
+            break
+        else:
+            results.append(item)
+    return [_with_call(result, calls) for result in results][::-1]
+
+
+def _with_call(result: ToolResult, calls: list[StreamedCall]) -> ToolResult:
+    """Complete a result with its call, and remove that from `calls`. Both are visited from the last to the first."""
+    for call in calls:
+        if call.id == result.call.id and result.call.name in ("", call.name):
+            calls.remove(call)
+            return result._replace(call=call)
+    return result
+
+
+def _items_backwards(body: Json) -> Iterator[_Item]:
+    """The shapes of the formats do not overlap, so one walk reads them all."""
+    for message in reversed(objects_at(body, "messages") or objects_at(body, "contents") or _inputs(body)):
+        blocks = objects_at(message, "content") or objects_at(message, "parts")
+        items = [item for each in (message, *blocks) for item in _items_of(each)]
+        yield from reversed(items)
+
+
+def _inputs(body: Json) -> list[dict[str, Any]]:
+    return [item for item in listed(body.get("input")) if isinstance(item, dict)]
+
+
+def _items_of(block: Json) -> Iterator[_Item]:
+    kind = text_at(block, "type")
+    if block.get("role") in ("tool", "function"):
+        yield _result(text_at(block, "tool_call_id"), text_at(block, "name"), block.get("content"))
+    elif kind == "tool_result":
+        yield _result(text_at(block, "tool_use_id"), "", block.get("content"), is_error=block.get("is_error") is True)
+    elif kind.endswith("_call_output"):
+        yield _result(text_at(block, "call_id"), "", block.get("output"))
+    elif kind == "function_result":
+        is_error = block.get("is_error") is True
+        yield _result(text_at(block, "call_id"), text_at(block, "name"), block.get("result"), is_error=is_error)
+    elif response := object_at(block, "functionResponse") or object_at(block, "function_response"):
+        yield _result(text_at(response, "id"), text_at(response, "name"), response.get("response"))
+    elif result := object_at(block, "toolResult"):
+        yield _result(text_at(result, "toolUseId"), "", result.get("content"), is_error=result.get("status") == "error")
+    elif kind == "tool_use" or kind.endswith("_call"):
+        yield _call(text_at(block, "call_id") or text_at(block, "id"), block, kind)
+    for call in objects_at(block, "tool_calls"):
+        yield _call(text_at(call, "id"), object_at(call, "function") or object_at(call, "custom"))
+    for name in ("functionCall", "function_call", "toolUse"):
+        if call := object_at(block, name):
+            yield _call(text_at(call, "id") or text_at(call, "toolUseId"), call)
+
+
+def _call(id: str, call: Json, kind: str = "") -> StreamedCall:
+    arguments = call.get("arguments") or call.get("input") or call.get("args") or {}
+    return StreamedCall(id, text_at(call, "name") or kind, _as_text(arguments))
+
+
+def _result(id: str, name: str, content: Any, *, is_error: bool = False) -> ToolResult:
+    if isinstance(content, list):
+        texts = (_as_text(at(block, "json")) if at(block, "json") else text_at(block, "text") for block in content)
+        content = "\n".join(filter(None, texts))
+    return ToolResult(StreamedCall(id, name, ""), "" if content is None else _as_text(content), is_error)

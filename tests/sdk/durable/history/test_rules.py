@@ -9,9 +9,8 @@ import pytest
 from runstate.durable.history import exceptions, store, upcast
 from runstate.durable.history.rules import History, Record, Replay
 from runstate.durable.state.step_keys import step_key
-from runstate.llm.adapters.recording.recorded_form import replayed_headers, secrets_of
-from runstate.llm.adapters.recording.request_identity import EarlierRequests, identify
-from runstate.llm.adapters.recording.thinking import without_stale_thinking
+from runstate.llm.adapters.recording.recorded_form import EarlierRequests, identify, replayed_headers, secrets_of
+from runstate.llm.adapters.recording.replay import without_stale_thinking
 from tests.sdk.support.fixtures import cases
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from runstate import TaskFailedError, step
 from runstate.durable.engine import gate, turns
-from runstate.llm.adapters.recording import queued_bodies
+from runstate.llm.adapters.recording import replay
 from tests.sdk.durable.model_calls.test_model_calls import EVENTS, STREAMED, URL, World, refuse_connection, stream_of
 from tests.sdk.durable.model_calls.test_model_calls import world as world
 from tests.sdk.durable.scene import until
@@ -168,7 +168,7 @@ def test_a_timeout_that_closed_a_silent_stream_fires_again_in_a_replay(client, n
 @pytest.fixture
 def short_patience(monkeypatch):
     monkeypatch.setattr(gate, "UNREAD_SECONDS", 0.02)
-    monkeypatch.setattr(queued_bodies, "UNREAD_SECONDS", 0.02)
+    monkeypatch.setattr(replay, "UNREAD_SECONDS", 0.02)
 
 
 def test_warns_of_a_step_inside_the_loop_of_a_stream(world, caplog, short_patience):

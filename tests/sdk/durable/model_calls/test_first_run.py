@@ -17,7 +17,7 @@ from runstate import ConfigError, TaskFailedError, areceive, step
 from runstate._core.identity.keys import work_key
 from runstate.durable.history.upcast import Origin
 from runstate.limits.once.call_keys import KeyMaker
-from runstate.llm.adapters.recording.request_identity import identify
+from runstate.llm.adapters.recording.recorded_form import identify
 from tests.sdk.durable.scene import opening
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving
@@ -347,7 +347,7 @@ def test_embeddings_are_recorded_only_outside_steps(scene, warned):
     ("target", "value", "calls"),
     [
         (None, None, 2),
-        ("runstate.llm.adapters.transports.is_step_embedding", lambda *_: False, 2),
+        ("runstate.llm.adapters.exchanges.is_step_embedding", lambda *_: False, 2),
         ("runstate.durable.history.embeddings.STEP_BYTES_MAX", 100, 3),
         ("runstate.durable.history.store.Store.is_half_full", True, 4),
     ],

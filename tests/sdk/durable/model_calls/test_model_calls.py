@@ -21,7 +21,7 @@ from runstate.durable.history import store
 from runstate.durable.history.upcast import Origin
 from runstate.limits import holds
 from runstate.llm import Meter
-from runstate.llm.adapters.recording import room
+from runstate.llm.adapters.recording import replay
 from runstate.llm.formats import items
 from tests.sdk.durable.scene import define
 from tests.sdk.llm.test_formats import response_of
@@ -272,7 +272,7 @@ def test_a_request_serializes_only_its_new_messages(world, monkeypatch):
 
 def test_a_settlement_whose_record_fails_arrives_before_the_client_closes(world, shared_space, monkeypatch):
     monkeypatch.setattr(store, "BYTES_MAX", 10_000)
-    monkeypatch.setattr(room, "RESPONSE_BYTES_MIN", 1)
+    monkeypatch.setattr(replay, "RESPONSE_BYTES_MIN", 1)
     monkeypatch.setattr(holds, "POSTPONE_SECONDS", 0.3)
     monkeypatch.setattr("runstate._core.session.session.CLOSE_SECONDS", HANG_SECONDS)
     world.connect(lambda _: long_reply(), budget="5")

@@ -11,10 +11,8 @@ from runstate._core.runtime.reporting import report_once
 from runstate.durable.history.rules import HANDLER
 from runstate.durable.state.routines import Routine, keeping_busy, outside_history
 from runstate.llm.adapters.bodies import with_body
-from runstate.llm.adapters.exchanges import Exchange
-from runstate.llm.adapters.recording.recorded_form import recorded_headers, secrets_of
-from runstate.llm.adapters.recording.replay import Send
-from runstate.llm.adapters.recording.request_identity import Identity
+from runstate.llm.adapters.recording.recorded_form import Identity, recorded_headers, secrets_of
+from runstate.llm.adapters.recording.replay import Exchange
 from runstate.llm.refusals import before_sending
 
 
@@ -38,7 +36,7 @@ class EmbeddingCall:
         self._prepare = prepare
         self._blocking = blocking
 
-    async def run(self, send: Send) -> Any:
+    async def run(self) -> Any:
         """Return the recorded response, or else send the request."""
         kept = self._routine.embeddings.take(self._hash)
         tracing.note_model_call(is_replayed=kept is not None)
@@ -47,13 +45,13 @@ class EmbeddingCall:
             return self._http.Response(kept["status"], headers=kept["headers"], stream=body)
         refuse_in_check("requests embeddings that have no record")
         self._warn_if_repeated()
-        with keeping_busy("a request for embeddings"), outside_history():  # `send` may lead to another meter
-            return await self._send(send)
+        with keeping_busy("a request for embeddings"), outside_history():  # the request may reach another meter
+            return await self._send()
 
-    async def _send(self, send: Send) -> Any:
+    async def _send(self) -> Any:
         with before_sending():
             exchange = self._prepare()
-        response = send(exchange) if self._blocking else await send(exchange)
+        response = await exchange.send()
         if not response.is_success:
             return response
         try:

@@ -6,9 +6,7 @@ from collections.abc import Callable
 
 from runstate.durable.state.routines import Routine
 from runstate.llm.formats.fields import Json
-from runstate.llm.formats.reasoning import reasoning_in
-from runstate.llm.formats.summaries import Summary
-from runstate.llm.formats.tool_results import latest_results
+from runstate.llm.formats.summaries import Summary, latest_results, reasoning_in
 from runstate.llm.usage import Api
 from runstate.streams.call_parts import show_results
 from runstate.streams.job_streams import JobStream, hash_text

@@ -1,1 +1,0 @@
-"""Estimate the tokens of a call, and price them."""
