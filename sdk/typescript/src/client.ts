@@ -22,16 +22,9 @@ import { PoolsAPI } from './handles/pools.js';
 import { QuotasAPI } from './handles/quotas.js';
 import { ScopeHandle, ScopesAPI } from './handles/scopes.js';
 import { WorkLimitsAPI } from './handles/work-limits.js';
-import { budget, type BudgetOptions } from './limits/billing/budget.js';
+import { budget, type BudgetOptions } from './limits/budget.js';
 import { checkFunction } from './limits/calls/wrapper.js';
-import {
-  limit,
-  type LimitOptions,
-  slots,
-  type SlotsOptions,
-  take,
-  type TakeOptions,
-} from './limits/capacity/capacity.js';
+import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './limits/capacity.js';
 import { once, type OnceFunction, type OnceOptions } from './limits/once/decorator.js';
 import { setup, type SetupOptions } from './limits/setup.js';
 import { asUseBlock } from './queues/job-keys.js';
@@ -42,15 +35,15 @@ import { register } from './queues/redefinitions.js';
 import { checkReplay, type CheckReplayOptions, type ReplayReport } from './queues/worker/replay-check.js';
 import { serve, type ServeOptions } from './queues/worker/worker.js';
 import { currentRun } from './runs/current-run.js';
+import { emit, runEvents, type RunEvents } from './runs/events.js';
 import { currentFacts } from './runs/implicit-steps.js';
-import { DiagnosticsAPI } from './runs/observing/diagnostics.js';
-import { emit, runEvents, type RunEvents } from './runs/observing/events.js';
 import { type RunStatus, status } from './runs/observing/watching.js';
 import { useBlock } from './runs/owners.js';
 import type { PurgeOptions } from './runs/purges.js';
 import { Run } from './runs/run.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './runs/run-origins.js';
 import { readRunTotal } from './runs/spending.js';
+import { DiagnosticsAPI } from './runs/status.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './runs/timing.js';
 import { ask, type AskOptions, findQuestion, questionsInRun } from './steps/asking.js';
 import { part } from './steps/own-parts.js';
@@ -65,7 +58,7 @@ import {
   type StepOptions,
   type StepResult,
 } from './steps/steps.js';
-import { type Testing, testing } from './testing/fake-job.js';
+import { type Testing, testing } from './testing/fakes.js';
 
 /**
  * A client for one space and run. Creating it sends no request, and its settings are validated on first use.

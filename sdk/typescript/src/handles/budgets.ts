@@ -24,7 +24,6 @@ import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../core/
 import type { Space } from '../core/session/space.js';
 import type { ResponseOf, Wire } from '../core/transport/routes.js';
 import { ConfigError, NotFoundError } from '../errors.js';
-import { reserve } from '../limits/billing/budgets.js';
 import {
   BUDGET_OPTIONS,
   type BudgetChanges,
@@ -33,7 +32,8 @@ import {
   type BudgetPeriod,
   changedFields,
   limitField,
-} from '../limits/billing/settings.js';
+} from '../limits/budget-settings.js';
+import { reserve } from '../limits/reservations.js';
 import { readReport, type SpendingOptions, type SpendingReport, type SpendingRow } from '../runs/spending.js';
 
 const KEYS_PAGE = 1000;

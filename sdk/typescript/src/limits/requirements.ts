@@ -6,7 +6,7 @@ import { type Amount, formatAmount, minorUnit, roundToMinor } from '../core/runt
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import type { Cost } from '../core/work/charges.js';
-import { parseReserve } from './billing/budget.js';
+import { parseReserve } from './budget.js';
 
 /** The name of an existing pool or quota, alone for one unit or with a number of units. */
 export type UnitsOption = string | { name: string; units?: number };

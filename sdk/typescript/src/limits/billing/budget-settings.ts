@@ -5,7 +5,7 @@ import type { BudgetFields } from '../../core/resources/lookup.js';
 import type { Amount } from '../../core/runtime/money.js';
 import type { Space } from '../../core/session/space.js';
 import { ConfigError } from '../../errors.js';
-import { BUDGET_OPTIONS, type BudgetDeclaration, budgetFields } from './settings.js';
+import { BUDGET_OPTIONS, type BudgetDeclaration, budgetFields } from '../budget-settings.js';
 
 /** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
 export type OptionalBudget = { [K in keyof BudgetDeclaration]?: BudgetDeclaration[K] | undefined };

@@ -8,7 +8,7 @@ import type { Space } from '../../core/session/space.js';
 import { NotFoundError, ValidationError } from '../../errors.js';
 import { adopt, giveBack, overtime } from '../acquire.js';
 import type { CallHooks, Stage } from '../calls/hooks.js';
-import { acquireHold, type HoldRequest, holdResource, type Requirements, Hold } from './holds.js';
+import { acquireHold, type HoldRequest, holdResource, type Requirements, Hold } from '../holds.js';
 
 export interface Needs {
   /** `units` is an estimate. The hold acquires at least one unit, and at most the quota's limit. */

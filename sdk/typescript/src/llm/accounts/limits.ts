@@ -8,7 +8,7 @@ import { type Amount, formatAmount, minorUnit, parseAmount } from '../../core/ru
 import type { Space } from '../../core/session/space.js';
 import { AuthError, ConfigError } from '../../errors.js';
 import { type OptionalBudget, parseBudget } from '../../limits/billing/budget-settings.js';
-import { budgetFields } from '../../limits/billing/settings.js';
+import { budgetFields } from '../../limits/budget-settings.js';
 import { noteDeclared } from '../../runs/spending.js';
 import type { TokenEstimate } from '../pricing/estimates.js';
 import { findEntry } from '../pricing/model-names.js';

@@ -4,7 +4,7 @@ import { clamp } from '../../core/runtime/clock.js';
 import { describeError } from '../../core/runtime/log.js';
 import { formatAmount } from '../../core/runtime/money.js';
 import type { Fields } from '../../durable/history/store.js';
-import type { Hold, Settlement } from '../../limits/billing/holds.js';
+import type { Hold, Settlement } from '../../limits/holds.js';
 import type { Estimator, TokenEstimate } from '../pricing/estimates.js';
 import { remedyFor } from '../pricing/guesses.js';
 import type { Price, Quote } from '../pricing/prices.js';

@@ -10,7 +10,7 @@ import { hashArguments } from '../../core/identity/keys.js';
 import { sendCharge } from '../../core/session/background-retry.js';
 import type { Wire } from '../../core/transport/routes.js';
 import { ConflictError } from '../../errors.js';
-import type { Settlement } from '../../limits/billing/holds.js';
+import type { Settlement } from '../../limits/holds.js';
 import type { Accountant } from '../accounts/accounting.js';
 import { billed, type Ticket } from '../accounts/ticket.js';
 import { FORMATS } from '../formats/index.js';

@@ -1,7 +1,7 @@
 /** The status of a job, which `Job.status`, `Job.wake` and `Job.cancel` return. */
 
 import type { Task } from '../../core/waits/tasks.js';
-import { runEvent, type RunEvent } from '../../runs/observing/events.js';
+import { runEvent, type RunEvent } from '../../runs/events.js';
 
 const STATES = {
   PENDING: 'waiting',

@@ -34,8 +34,8 @@ import {
   StoppedError,
   TimeoutError,
 } from '../../errors.js';
+import { checkAfter, type EventsOptions, type RunEvent } from '../../runs/events.js';
 import { sendAsStep } from '../../runs/implicit-steps.js';
-import { checkAfter, type EventsOptions, type RunEvent } from '../../runs/observing/events.js';
 import { usedRun } from '../../runs/run.js';
 import { unstreamed } from '../../streams/choices.js';
 import { EXTRAS, extrasOf, iterate, type Piece, type StreamOptions } from '../../streams/pieces.js';

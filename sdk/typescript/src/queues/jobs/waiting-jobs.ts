@@ -4,7 +4,7 @@ import { type Abortable, checkCount, checkOptions, show } from '../../config/arg
 import type { Space } from '../../core/session/space.js';
 import type { Task } from '../../core/waits/tasks.js';
 import { ConfigError } from '../../errors.js';
-import type { RunEvent } from '../../runs/observing/events.js';
+import type { RunEvent } from '../../runs/events.js';
 import type { Source } from './failed-jobs.js';
 import { Job } from './job.js';
 import { jobStatus } from './job-status.js';

@@ -2,7 +2,7 @@
 
 import { AuthError } from '../../errors.js';
 import type { Run } from '../run.js';
-import { DiagnosticsAPI, type RunDetails } from './diagnostics.js';
+import { DiagnosticsAPI, type RunDetails } from '../status.js';
 
 const STATES = { ACTIVE: 'running', CANCELLED: 'stopped', COMPLETED: 'finished', EXPIRED: 'expired' } as const;
 

@@ -1,17 +1,17 @@
 /** The `emit` and `events` verbs: add an event to a run, and follow a run's events. */
 
-import { type Abortable, checkOptions, show } from '../../config/arguments.js';
-import { isChecking } from '../../core/runtime/checking.js';
-import { isPlainObject } from '../../core/runtime/json.js';
-import { copyPayload } from '../../core/values/payloads.js';
-import { callingJob } from '../../core/work/job-context.js';
-import { fakeRoutine } from '../../durable/fake-routine.js';
-import { ConfigError } from '../../errors.js';
-import { currentRun } from '../current-run.js';
-import { unlessRecorded } from '../implicit-steps.js';
-import { homeOf } from '../placement.js';
-import type { Run } from '../run.js';
-import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions } from './event-log.js';
+import { type Abortable, checkOptions, show } from '../config/arguments.js';
+import { isChecking } from '../core/runtime/checking.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import { copyPayload } from '../core/values/payloads.js';
+import { callingJob } from '../core/work/job-context.js';
+import { fakeRoutine } from '../durable/fake-routine.js';
+import { ConfigError } from '../errors.js';
+import { currentRun } from './current-run.js';
+import { unlessRecorded } from './implicit-steps.js';
+import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions } from './observing/event-log.js';
+import { homeOf } from './placement.js';
+import type { Run } from './run.js';
 
 const APPLICATION_TYPE = /^[A-Za-z][\w:-]{0,63}$/;
 

@@ -1,7 +1,7 @@
 /** Verbs for shared capacity: `limit` and `take` use a quota (rate), and `slots` uses a pool (concurrency). */
 
-import { type Abortable, checkCount, checkName, checkOptions, show } from '../../config/arguments.js';
-import { type Duration, timeoutMs } from '../../config/durations.js';
+import { type Abortable, checkCount, checkName, checkOptions, show } from '../config/arguments.js';
+import { type Duration, timeoutMs } from '../config/durations.js';
 import {
   alreadyDeclared,
   checkAtServe,
@@ -11,25 +11,25 @@ import {
   type SlotsDeclaration,
   slotsSettings,
   withDeclared,
-} from '../../core/resources/declarations.js';
-import { checkKey, type Keyed, keyOption, type LimitKey, withKey } from '../../core/resources/limit-keys.js';
-import type { SettingsOf } from '../../core/resources/lookup.js';
-import { isChecking } from '../../core/runtime/checking.js';
-import type { Space } from '../../core/session/space.js';
-import type { Wire } from '../../core/transport/routes.js';
-import type { AnyFunction } from '../../core/work/call-tracking.js';
-import { type Account, Bill } from '../../core/work/charges.js';
-import type { Ending } from '../../core/work/endings.js';
-import { keepingBusy } from '../../durable/state/routines.js';
-import { ConfigError } from '../../errors.js';
-import type { Run } from '../../runs/run.js';
-import { acquire, type Acquisition, adopt, giveBack, overtime } from '../acquire.js';
-import type { Hold } from '../billing/holds.js';
-import { holdDeclared, holdStage } from '../billing/named-holds.js';
-import type { CallHooks } from '../calls/hooks.js';
-import { billed, checkFunction, perCall, type PerCall, wrap } from '../calls/wrapper.js';
-import { poolSlots } from './pools.js';
-import { waitAndTake } from './quotas.js';
+} from '../core/resources/declarations.js';
+import { checkKey, type Keyed, keyOption, type LimitKey, withKey } from '../core/resources/limit-keys.js';
+import type { SettingsOf } from '../core/resources/lookup.js';
+import { isChecking } from '../core/runtime/checking.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import type { AnyFunction } from '../core/work/call-tracking.js';
+import { type Account, Bill } from '../core/work/charges.js';
+import type { Ending } from '../core/work/endings.js';
+import { keepingBusy } from '../durable/state/routines.js';
+import { ConfigError } from '../errors.js';
+import type { Run } from '../runs/run.js';
+import { acquire, type Acquisition, adopt, giveBack, overtime } from './acquire.js';
+import { holdDeclared, holdStage } from './billing/named-holds.js';
+import type { CallHooks } from './calls/hooks.js';
+import { billed, checkFunction, perCall, type PerCall, wrap } from './calls/wrapper.js';
+import { poolSlots } from './capacity/pools.js';
+import { waitAndTake } from './capacity/quotas.js';
+import type { Hold } from './holds.js';
 
 const TIMEOUT_MS = 60_000;
 

@@ -4,17 +4,17 @@
  * A hold is settled even if its lease was lost. The cluster then corrects what it charged at the expiry.
  */
 
-import type { Lease } from '../../core/leases/lease.js';
-import { getByName } from '../../core/resources/lookup.js';
-import { instant } from '../../core/runtime/clock.js';
-import { parseAmount } from '../../core/runtime/money.js';
-import { sendCharge } from '../../core/session/background-retry.js';
-import type { Space } from '../../core/session/space.js';
-import { operation, type Wire } from '../../core/transport/routes.js';
-import { sendAlone, type SendEnd } from '../../core/work/endings.js';
-import { LeaseLostError, NotFoundError } from '../../errors.js';
-import { acquire, type Acquisition, type Resource, type Shortage } from '../acquire.js';
-import { Charge, transientField } from './budgets.js';
+import type { Lease } from '../core/leases/lease.js';
+import { getByName } from '../core/resources/lookup.js';
+import { instant } from '../core/runtime/clock.js';
+import { parseAmount } from '../core/runtime/money.js';
+import { sendCharge } from '../core/session/background-retry.js';
+import type { Space } from '../core/session/space.js';
+import { operation, type Wire } from '../core/transport/routes.js';
+import { sendAlone, type SendEnd } from '../core/work/endings.js';
+import { LeaseLostError, NotFoundError } from '../errors.js';
+import { acquire, type Acquisition, type Resource, type Shortage } from './acquire.js';
+import { Charge, transientField } from './reservations.js';
 
 type Granted = Wire<'HoldAcquired'>;
 export type Requirements = Wire<'HoldRequirements'>;

@@ -1,7 +1,7 @@
 /** Diagnostics show which workers hold leases, which clients are waiting, and why. Do not use them to coordinate. */
 
-import type { Space } from '../../core/session/space.js';
-import type { Wire } from '../../core/transport/routes.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
 
 /** A worker and the leases that it holds. */
 export type WorkerDetails = Wire<'Worker'>;

@@ -9,17 +9,17 @@
  */
 
 import { randomUUID } from 'node:crypto';
-import { type Budget, getByName, uncache } from '../../core/resources/lookup.js';
-import { elapsedSince, type Instant, instant } from '../../core/runtime/clock.js';
-import { debug } from '../../core/runtime/log.js';
-import { formatAmount, minorUnit } from '../../core/runtime/money.js';
-import { createOrUndo, sendCharge, sendWithRetries } from '../../core/session/background-retry.js';
-import type { Space } from '../../core/session/space.js';
-import type { Wire } from '../../core/transport/routes.js';
-import type { Account } from '../../core/work/charges.js';
-import { sendAlone, type SendEnd } from '../../core/work/endings.js';
-import { callingJob } from '../../core/work/job-context.js';
-import { ConflictError, NotFoundError } from '../../errors.js';
+import { type Budget, getByName, uncache } from '../core/resources/lookup.js';
+import { elapsedSince, type Instant, instant } from '../core/runtime/clock.js';
+import { debug } from '../core/runtime/log.js';
+import { formatAmount, minorUnit } from '../core/runtime/money.js';
+import { createOrUndo, sendCharge, sendWithRetries } from '../core/session/background-retry.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import type { Account } from '../core/work/charges.js';
+import { sendAlone, type SendEnd } from '../core/work/endings.js';
+import { callingJob } from '../core/work/job-context.js';
+import { ConflictError, NotFoundError } from '../errors.js';
 
 const SETTLE_MS = 3_600_000;
 const KEPT_MS = 86_400_000; // an expired reservation is kept for this long

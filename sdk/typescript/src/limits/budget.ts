@@ -1,26 +1,26 @@
 /** The `budget` verb: reserves money before each call, and charges the call's cost afterwards. */
 
-import { hasCode } from '../../codes.js';
-import { type Abortable, checkCallback, checkName, checkOptions, show } from '../../config/arguments.js';
-import { type Duration, timeoutMs } from '../../config/durations.js';
-import { alreadyDeclared, checkAtServe, declare, withDeclared } from '../../core/resources/declarations.js';
-import type { Budget, Named } from '../../core/resources/lookup.js';
-import { type Amount, formatAmount, parseAmount } from '../../core/runtime/money.js';
-import type { Space } from '../../core/session/space.js';
-import type { AnyFunction } from '../../core/work/call-tracking.js';
-import { type Account, Bill } from '../../core/work/charges.js';
-import { noteRefusal } from '../../core/work/context.js';
-import { BudgetExceededError, ConfigError, type RunstateError } from '../../errors.js';
-import { checkBudgets } from '../../runs/owners.js';
-import type { Run } from '../../runs/run.js';
-import { noteDeclared } from '../../runs/spending.js';
-import type { CallHooks } from '../calls/hooks.js';
-import { billed, checkFunction, perCall, type PerCall, wrap } from '../calls/wrapper.js';
-import { declaredBudget, type OptionalBudget } from './budget-settings.js';
-import { Charge, chargeable, expiryFields, release, reserveForCall } from './budgets.js';
+import { hasCode } from '../codes.js';
+import { type Abortable, checkCallback, checkName, checkOptions, show } from '../config/arguments.js';
+import { type Duration, timeoutMs } from '../config/durations.js';
+import { alreadyDeclared, checkAtServe, declare, withDeclared } from '../core/resources/declarations.js';
+import type { Budget, Named } from '../core/resources/lookup.js';
+import { type Amount, formatAmount, parseAmount } from '../core/runtime/money.js';
+import type { Space } from '../core/session/space.js';
+import type { AnyFunction } from '../core/work/call-tracking.js';
+import { type Account, Bill } from '../core/work/charges.js';
+import { noteRefusal } from '../core/work/context.js';
+import { BudgetExceededError, ConfigError, type RunstateError } from '../errors.js';
+import { checkBudgets } from '../runs/owners.js';
+import type { Run } from '../runs/run.js';
+import { noteDeclared } from '../runs/spending.js';
+import { declaredBudget, type OptionalBudget } from './billing/budget-settings.js';
+import { holdDeclared, holdStage } from './billing/named-holds.js';
+import { BUDGET_OPTIONS } from './budget-settings.js';
+import type { CallHooks } from './calls/hooks.js';
+import { billed, checkFunction, perCall, type PerCall, wrap } from './calls/wrapper.js';
 import type { HoldRequest, Hold } from './holds.js';
-import { holdDeclared, holdStage } from './named-holds.js';
-import { BUDGET_OPTIONS } from './settings.js';
+import { Charge, chargeable, expiryFields, release, reserveForCall } from './reservations.js';
 
 export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[], R = unknown>
   extends OptionalBudget, Abortable {

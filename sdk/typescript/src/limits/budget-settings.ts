@@ -1,11 +1,11 @@
 /** Validates the settings of a budget, and converts them to request fields. Invalid values throw `ConfigError`. */
 
-import { checkCount, show } from '../../config/arguments.js';
-import type { BudgetFields } from '../../core/resources/lookup.js';
-import { type Amount, decimalToMinor, formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.js';
-import type { Space } from '../../core/session/space.js';
-import type { Wire } from '../../core/transport/routes.js';
-import { ConfigError, ConflictError } from '../../errors.js';
+import { checkCount, show } from '../config/arguments.js';
+import type { BudgetFields } from '../core/resources/lookup.js';
+import { type Amount, decimalToMinor, formatAmount, minorUnit, parseAmount } from '../core/runtime/money.js';
+import type { Space } from '../core/session/space.js';
+import type { Wire } from '../core/transport/routes.js';
+import { ConfigError, ConflictError } from '../errors.js';
 
 export type BudgetPeriod = 'day' | 'week' | 'month' | 'never';
 
