@@ -34,16 +34,14 @@ import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb
 import { register } from './queues/redefinitions.js';
 import { checkReplay, type CheckReplayOptions, type ReplayReport } from './queues/worker/replay-check.js';
 import { serve, type ServeOptions } from './queues/worker/worker.js';
-import { currentRun } from './runs/current-run.js';
 import { emit, runEvents, type RunEvents } from './runs/events.js';
 import { currentFacts } from './runs/implicit-steps.js';
-import { type RunStatus, status } from './runs/observing/watching.js';
 import { useBlock } from './runs/owners.js';
 import type { PurgeOptions } from './runs/purges.js';
-import { Run } from './runs/run.js';
+import { currentRun, Run } from './runs/run.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './runs/run-origins.js';
 import { readRunTotal } from './runs/spending.js';
-import { DiagnosticsAPI } from './runs/status.js';
+import { DiagnosticsAPI, type RunStatus, status } from './runs/status.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './runs/timing.js';
 import { ask, type AskOptions, findQuestion, questionsInRun } from './steps/asking.js';
 import { part } from './steps/own-parts.js';

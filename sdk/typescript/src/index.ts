@@ -64,7 +64,7 @@ export type { FakeJob } from './durable/fake-routine.js';
 export type { StepContent, ToolCall } from './durable/history/content.js';
 export type { JobMessage } from './durable/history/store.js';
 export type { BudgetOptions } from './limits/budget.js';
-export type { OptionalBudget } from './limits/billing/budget-settings.js';
+export type { OptionalBudget } from './limits/budget-settings.js';
 export type { PerCall } from './limits/calls/wrapper.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './limits/capacity.js';
 export type { OnceFunction, OnceOptions } from './limits/once/decorator.js';
@@ -93,15 +93,13 @@ export type { Backoff, ErrorClass } from './queues/retries.js';
 export type { ScheduleOptions } from './queues/schedules.js';
 export type { CheckReplayOptions, ReplayProblem, ReplayReport } from './queues/worker/replay-check.js';
 export type { ServeOptions } from './queues/worker/worker.js';
-export type { EventsOptions, RunEvent, RunEvents } from './runs/events.js';
-export type { RunStatus } from './runs/observing/watching.js';
+export type { Explanation, RunDetails, RunStatus, Waits, WorkerDetails } from './runs/status.js';
 export type { ChildOptions, RunOptions } from './runs/run-origins.js';
 export type { SleepOptions, TogetherOptions } from './runs/timing.js';
 export type { AskOptions } from './steps/asking.js';
 export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './steps/steps.js';
 export type { StreamContent } from './streams/choices.js';
 export type { Piece, StreamOptions } from './streams/pieces.js';
-export type { FakeFailureOptions } from './testing/fake-failure.js';
 
 export { refusalOf } from './codes.js';
 export type { MeterBudget, MeterLimits } from './llm/accounts/limits.js';
@@ -130,7 +128,15 @@ export {
 } from './handles/tasks.js';
 export * from './handles/work-limits.js';
 export * from './runs/barriers.js';
-export * from './runs/status.js';
-export type { EventPage, EventsAPI, WatchedEvent, WatchOptions } from './runs/observing/event-log.js';
+export { DiagnosticsAPI } from './runs/status.js';
+export type {
+  EventPage,
+  EventsAPI,
+  EventsOptions,
+  RunEvent,
+  RunEvents,
+  WatchedEvent,
+  WatchOptions,
+} from './runs/events.js';
 export * from './runs/timers.js';
-export type { FakeJobOptions, Testing } from './testing/fakes.js';
+export type { FakeFailureOptions, FakeJobOptions, Testing } from './testing/fakes.js';

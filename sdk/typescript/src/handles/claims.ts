@@ -4,8 +4,7 @@ import { hasCode } from '../codes.js';
 import { type Abortable, checkMs, checkOptions, checkWork } from '../config/arguments.js';
 import type { Space } from '../core/session/space.js';
 import { operation, type Wire } from '../core/transport/routes.js';
-import { acquire, type Acquisition, type Resource } from '../limits/acquire.js';
-import { isOverdue } from '../limits/overdue-leases.js';
+import { acquire, type Acquisition, isOverdue, type Resource } from '../limits/acquire.js';
 import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
 
 export interface ClaimOptions extends Abortable {

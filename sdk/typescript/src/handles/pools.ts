@@ -8,7 +8,7 @@ import { remove, update } from '../core/resources/resource-settings.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { acquire, type Acquisition } from '../limits/acquire.js';
-import { poolSlots } from '../limits/capacity/pools.js';
+import { poolSlots } from '../limits/capacity.js';
 import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
 
 export type PoolSettings = Wire<'PoolDeclared'>;

@@ -9,7 +9,7 @@ import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { currentJob } from '../core/work/job-context.js';
 import { TimeoutError } from '../errors.js';
-import { waitAndTake } from '../limits/capacity/quotas.js';
+import { waitAndTake } from '../limits/capacity.js';
 
 export type QuotaSettings = Wire<'AllowanceSettings'>;
 export type QuotaStatus = Wire<'AllowanceView'>;

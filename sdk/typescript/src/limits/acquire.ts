@@ -6,6 +6,7 @@
  */
 
 import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
+import { RENEW_SHARE, STRETCHED_SECONDS } from '../core/leases/duration.js';
 import type { Lease } from '../core/leases/lease.js';
 import {
   clamp,
@@ -30,13 +31,14 @@ import { waiting } from '../core/waits/deadlocks/waits.js';
 import { HOLD_MS_MAX, pauseIfEarly } from '../core/waits/long-poll.js';
 import { callGraceMs, currentJob, duringAttempt, waiterFields } from '../core/work/job-context.js';
 import { AuthError, ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../errors.js';
-import { EXTENSION_MS } from './overdue-leases.js';
 
 const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls
 const STILL_WAITING = 202; // the long poll timed out, and the waiter keeps its position
 const ORPHAN_CHECK_MS = [100, 1500]; // a waiter outlives its client by a second
 const ARRIVAL_MS = 100;
 const REJOIN_MS = 500;
+const EXTENSION_MS = 10_000; // how long a waiter that outlasts its default timeout waits before it looks again
+const LATE_MS = 2000; // by which the renewal of a live holder may arrive late
 const REJECTIONS = ['INSUFFICIENT_BUDGET', 'NOT_FOUND', 'VALIDATION_FAILED']; // after these, a request holds nothing
 
 export type Granted = Wire<'ClaimGranted'> | Wire<'UnitsGranted'> | Wire<'HoldAcquired'>;
@@ -195,6 +197,16 @@ export async function acquire<G extends Granted>(
     duringAttempt(signal, (ending) => withController([ending], waitInQueue));
   if (target === undefined) return untilGranted(signal);
   return waiting(space, { target: () => target, until, signal }, untilGranted);
+}
+
+/**
+ * Returns whether a claim or grant has a stretched lease that has missed its renewal. `now` is the cluster's time.
+ *
+ * The default timeouts suit a lease of 30 seconds. A stretched one blocks its resource for up to two minutes.
+ */
+export function isOverdue(holder: { leaseSeconds: number; leaseExpiresAt: string | null }, now: number): boolean {
+  if (holder.leaseSeconds !== STRETCHED_SECONDS || holder.leaseExpiresAt === null) return false;
+  return Date.parse(holder.leaseExpiresAt) - now < 1000 * STRETCHED_SECONDS * (1 - RENEW_SHARE) - LATE_MS;
 }
 
 /** Returns the time limit that `acquire` gives a wait during an outage. */

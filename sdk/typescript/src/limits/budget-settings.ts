@@ -1,11 +1,18 @@
-/** Validates the settings of a budget, and converts them to request fields. Invalid values throw `ConfigError`. */
+/**
+ * Validates the settings of a budget, and converts them to request fields. Invalid values throw `ConfigError`.
+ *
+ * `budget`, `setup`, the budget handles and the meters share them.
+ */
 
-import { checkCount, show } from '../config/arguments.js';
+import { checkCount, checkOptions, show } from '../config/arguments.js';
 import type { BudgetFields } from '../core/resources/lookup.js';
 import { type Amount, decimalToMinor, formatAmount, minorUnit, parseAmount } from '../core/runtime/money.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { ConfigError, ConflictError } from '../errors.js';
+
+export const BUDGET_OPTIONS = ['limit', 'per', 'by', 'warnAt', 'currency', 'scale'] as const;
+const PERIODS = { day: 'DAY', week: 'WEEK', month: 'MONTH', never: 'NEVER' } as const;
 
 export type BudgetPeriod = 'day' | 'week' | 'month' | 'never';
 
@@ -27,6 +34,9 @@ export interface BudgetDeclaration {
   scale?: number | undefined;
 }
 
+/** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
+export type OptionalBudget = { [K in keyof BudgetDeclaration]?: BudgetDeclaration[K] | undefined };
+
 /** The settings to change. Omitted ones are unchanged. */
 export interface BudgetChanges {
   limit?: Amount | undefined;
@@ -36,9 +46,33 @@ export interface BudgetChanges {
   warnAt?: Amount | undefined;
 }
 
-export const BUDGET_OPTIONS = ['limit', 'per', 'by', 'warnAt', 'currency', 'scale'] as const;
+/**
+ * Returns the request fields for one entry of `budgets`: its options, or a plain amount as its limit.
+ *
+ * An empty object gives no fields: the budget must exist. Throws a `ConfigError` that starts with `what`.
+ */
+export function parseBudget(space: Space, value: Amount | OptionalBudget, what: string): BudgetFields {
+  const isAmount = typeof value === 'number' || typeof value === 'string' || typeof value === 'bigint';
+  const options = isAmount ? { limit: value } : checkOptions(value, BUDGET_OPTIONS, what);
+  try {
+    return declaredBudget(space, options);
+  } catch (cause) {
+    throw new ConfigError(`${what}: ${(cause as Error).message}`, { cause });
+  }
+}
 
-const PERIODS = { day: 'DAY', week: 'WEEK', month: 'MONTH', never: 'NEVER' } as const;
+/** Returns the request fields that declare a budget, or none without `limit`. Ignores other options. */
+export function declaredBudget(space: Space, options: OptionalBudget): BudgetFields {
+  const { limit } = options;
+  if (limit === undefined) {
+    const given = BUDGET_OPTIONS.find((option) => options[option] !== undefined);
+    if (given === undefined) return {};
+    throw new ConfigError(`${given} requires limit; add it to declare the budget, or remove ${given}`);
+  }
+  const fields = budgetFields(space, { ...options, limit });
+  if (fields.limitMinor === '0') throw new ConfigError('limit: must be more than 0, or no call could start');
+  return fields;
+}
 
 /** Returns the request fields that declare a budget. An undefined setting is omitted, and so is not checked. */
 export function budgetFields(space: Space, declaration: BudgetDeclaration): BudgetFields {

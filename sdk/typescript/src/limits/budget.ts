@@ -14,12 +14,10 @@ import { BudgetExceededError, ConfigError, type RunstateError } from '../errors.
 import { checkBudgets } from '../runs/owners.js';
 import type { Run } from '../runs/run.js';
 import { noteDeclared } from '../runs/spending.js';
-import { declaredBudget, type OptionalBudget } from './billing/budget-settings.js';
-import { holdDeclared, holdStage } from './billing/named-holds.js';
-import { BUDGET_OPTIONS } from './budget-settings.js';
+import { BUDGET_OPTIONS, declaredBudget, type OptionalBudget } from './budget-settings.js';
 import type { CallHooks } from './calls/hooks.js';
 import { billed, checkFunction, perCall, type PerCall, wrap } from './calls/wrapper.js';
-import type { HoldRequest, Hold } from './holds.js';
+import { type Hold, holdDeclared, type HoldRequest, holdStage } from './holds.js';
 import { Charge, chargeable, expiryFields, release, reserveForCall } from './reservations.js';
 
 export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[], R = unknown>

@@ -15,7 +15,7 @@ import { isPlainObject } from '../core/runtime/json.js';
 import type { Amount } from '../core/runtime/money.js';
 import type { Space } from '../core/session/space.js';
 import { ConfigError } from '../errors.js';
-import { type OptionalBudget, parseBudget } from './billing/budget-settings.js';
+import { type OptionalBudget, parseBudget } from './budget-settings.js';
 import { Requirements, type UnitsOption } from './requirements.js';
 
 const HOOK_KINDS = { notify: 'NOTIFY', undo: 'UNDO', none: 'NONE' } as const;

@@ -4,8 +4,7 @@ import { type Abortable, checkName, checkOptions, show } from '../config/argumen
 import { type Duration, durationMs } from '../config/durations.js';
 import { writePrepared } from '../durable/engine/stored-values.js';
 import { ConfigError } from '../errors.js';
-import { currentRun } from '../runs/current-run.js';
-import type { Run } from '../runs/run.js';
+import { currentRun, type Run } from '../runs/run.js';
 import type { Address } from './jobs/job.js';
 import type { JobSettings } from './options.js';
 

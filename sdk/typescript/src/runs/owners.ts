@@ -13,8 +13,7 @@ import { currentJob } from '../core/work/job-context.js';
 import { markFinal } from '../core/work/verdicts.js';
 import { type Execution, runningAttempts } from '../durable/state/routines.js';
 import { ConfigError, NonRetryableError } from '../errors.js';
-import { followsUse, hasJobOrRun } from './current-run.js';
-import { type Run, usedRun } from './run.js';
+import { followsUse, hasJobOrRun, type Run, usedRun } from './run.js';
 
 const REMEDY =
   "If a queue or a framework's runtime does this work for a job, create that inside the handler, or pass it the work " +

@@ -3,12 +3,14 @@
  *
  * Once a client has seen its run end, later calls throw `StoppedError`. Otherwise a stopped worker would silently
  * continue in the next run of the same name. While calls are in progress, the client polls the run.
+ *
+ * `use` sets the current run for the verbs of every client that is not bound to a run.
  */
 
 import { randomUUID } from 'node:crypto';
 import { isDeepStrictEqual } from 'node:util';
 import { hashArguments } from '../core/identity/keys.js';
-import { callStorage } from '../core/runtime/call-state.js';
+import { callStorage, outsideCalls } from '../core/runtime/call-state.js';
 import { isChecking } from '../core/runtime/checking.js';
 import { sleep } from '../core/runtime/clock.js';
 import { detach } from '../core/runtime/detached.js';
@@ -16,22 +18,48 @@ import { debug } from '../core/runtime/log.js';
 import { LinkedController } from '../core/runtime/signals.js';
 import { SingleFlightCache } from '../core/runtime/single-flight.js';
 import { timings } from '../core/runtime/timings.js';
-import type { Space } from '../core/session/space.js';
+import { isSameSpace, type Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { pollerOf } from '../core/work/cancellations.js';
 import { contexts, type RunInfo } from '../core/work/context.js';
-import { callingJob } from '../core/work/job-context.js';
-import { ConflictError, StoppedError } from '../errors.js';
+import { callingJob, currentJob } from '../core/work/job-context.js';
+import { ConfigError, ConflictError, StoppedError } from '../errors.js';
 import { isMissingRun, type PurgeOptions, purgeRun } from './purges.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
 
 const WATCH_AFTER_SHARE = 0.2; // of the interval between reads; the run is joined by then, and most calls have ended
-
 /** Begins the key that a durable job gives to a child without one. */
 export const GENERATED_KEY = 'runstate:';
-
 /** The run of the innermost `use`. */
 export const usedRun = callStorage<Run>();
+
+/** Returns the run of a call that begins now. Its requests still go through the client of `home`. */
+export function currentRun(home: Run): Run {
+  if (!followsUse(home)) return home;
+  const used = usedRun.getStore()!;
+  if (used.space === home.space) return used;
+  if (isSameSpace(used.space, home.space)) return used.through(home.space);
+  const where = ({ id, connection }: Space): string => `space ${id} at ${connection.config.transport.endpoints.join()}`;
+  throw new ConfigError(
+    `the current run is in ${where(used.space)}, but this client uses ${where(home.space)}; ` +
+      'pass a run of this client to use(), or bind the call to a run with client.run(name)',
+  );
+}
+
+/** Returns whether `use` selects the run for a client whose own run is `home`. */
+export function followsUse(home: Run): boolean {
+  return home.isConfigured && usedRun.getStore() !== undefined;
+}
+
+/** Returns whether the caller is in a job or under `use`. */
+export function hasJobOrRun(): boolean {
+  return currentJob() !== undefined || usedRun.getStore() !== undefined;
+}
+
+/** Starts a worker, whose handlers must not inherit the context of the call that starts it. */
+export function outsideUse<T>(task: () => T): T {
+  return usedRun.getStore() === undefined ? task() : outsideCalls(task);
+}
 
 /** What a client knows about the run that it has joined. */
 interface Joined {
@@ -39,16 +67,6 @@ interface Joined {
   readonly ended: LinkedController;
   info?: RunInfo;
   endRequested?: true;
-}
-
-function runInfo({ id, name, key, tags }: Wire<'HandlerRun'> | Wire<'ScopeView'> | RunInfo): RunInfo {
-  return { id, name: name ?? '', key: key ?? undefined, tags: Object.freeze({ ...tags }) };
-}
-
-function transientIdOf(origin: Origin, parent: Run | undefined): string | undefined {
-  if (origin.kind !== 'child') return undefined;
-  if (origin.key === undefined) return randomUUID();
-  return parent?.transientId && hashArguments([parent.transientId, origin.key]);
 }
 
 export class Run {
@@ -332,4 +350,14 @@ export class Run {
       if (!this.noteIfPurged(error)) debug("failed to read the run's state: %s", error);
     }
   }
+}
+
+function runInfo({ id, name, key, tags }: Wire<'HandlerRun'> | Wire<'ScopeView'> | RunInfo): RunInfo {
+  return { id, name: name ?? '', key: key ?? undefined, tags: Object.freeze({ ...tags }) };
+}
+
+function transientIdOf(origin: Origin, parent: Run | undefined): string | undefined {
+  if (origin.kind !== 'child') return undefined;
+  if (origin.key === undefined) return randomUUID();
+  return parent?.transientId && hashArguments([parent.transientId, origin.key]);
 }

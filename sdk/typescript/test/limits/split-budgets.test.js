@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { reportCost, use } from 'runstate-cluster-sdk';
-import { parseBudget } from '../../dist/limits/billing/budget-settings.js';
+import { parseBudget } from '../../dist/limits/budget-settings.js';
 import { start } from '../queues/helpers.js';
 import { cases } from '../support/fixtures.js';
 import { eventually } from '../support/server.js';

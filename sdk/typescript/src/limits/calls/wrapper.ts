@@ -15,8 +15,7 @@ import { currentJob } from '../../core/work/job-context.js';
 import { interruptible, regions } from '../../core/work/regions.js';
 import { keepingBusy, outsideHistory, routines } from '../../durable/state/routines.js';
 import { ConfigError, StoppedError } from '../../errors.js';
-import { currentRun } from '../../runs/current-run.js';
-import type { Run } from '../../runs/run.js';
+import { currentRun, type Run } from '../../runs/run.js';
 import type { Begin, CallHooks, Verb } from './hooks.js';
 import { Layer, Stack } from './stacks.js';
 

@@ -13,7 +13,7 @@ import { callStorage } from '../../core/runtime/call-state.js';
 import { isChecking, refuseInCheck } from '../../core/runtime/checking.js';
 import { idleMeters } from '../../durable/warnings/idle-meters.js';
 import { ConfigError } from '../../errors.js';
-import { hasJobOrRun } from '../../runs/current-run.js';
+import { hasJobOrRun } from '../../runs/run.js';
 import type { Accountant } from '../accounts/accounting.js';
 import { currentSender } from '../nesting.js';
 import { isModelSocket, isPaidHost, isPaidPost } from '../paid.js';

@@ -16,7 +16,7 @@ import { isStart } from '../../durable/history/rules.js';
 import { withJobWait } from '../../durable/other-jobs/job-waits.js';
 import { type JobWait, type Routine, routines } from '../../durable/state/routines.js';
 import { NonRetryableError, NotFoundError } from '../../errors.js';
-import { place, type Placement } from '../../runs/placement.js';
+import { place, type Placement } from '../../runs/implicit-steps.js';
 import type { Run } from '../../runs/run.js';
 import { Job, TaskFailedError } from '../jobs/job.js';
 import { PAGE_SIZE } from './gather-group.js';

@@ -14,8 +14,7 @@ import type { Space } from '../../core/session/space.js';
 import { HOLD_MS } from '../../core/waits/long-poll.js';
 import { isUnfinished, type Task } from '../../core/waits/tasks.js';
 import { CursorExpiredError } from '../../errors.js';
-import { runEvent, type RunEvent } from '../../runs/events.js';
-import { type EventPage, warnOfGap } from '../../runs/observing/event-log.js';
+import { type EventPage, runEvent, type RunEvent, warnOfGap } from '../../runs/events.js';
 import { jobStatus } from './job-status.js';
 
 const END_EVENTS = new Set(['task.succeeded', 'task.failed', 'task.cancelled', 'task.expired']);
