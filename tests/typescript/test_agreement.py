@@ -47,7 +47,7 @@ console.log(JSON.stringify(outcomes));
 """
 COSTS = """
 import { json } from 'node:stream/consumers';
-import { Prices } from './dist/llm/pricing/prices.js';
+import { Prices } from './dist/llm/prices.js';
 import { formatAmount } from './dist/core/runtime/money.js';
 
 const calls = await json(process.stdin);

@@ -105,8 +105,8 @@ export { refusalOf } from './codes.js';
 export type { MeterBudget, MeterLimits } from './llm/accounts/limits.js';
 export type { MeteredCall, MeteredCallOptions, UsageReport } from './llm/calls.js';
 export { type InstrumentOptions, Meter, type MeterOptions } from './llm/meter.js';
-export type { TokenEstimate } from './llm/pricing/estimates.js';
-export type { ModelPrices, PricesEntry } from './llm/pricing/prices.js';
+export type { TokenEstimate } from './llm/estimates.js';
+export type { ModelPrices, PricesEntry } from './llm/prices.js';
 
 export type { QuotaMode } from './core/resources/lookup.js';
 export type { WaitOptions } from './core/waits/long-poll.js';

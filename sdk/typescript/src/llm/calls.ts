@@ -5,7 +5,7 @@ import { type Duration, durationMs } from '../config/durations.js';
 import { type Amount, parseAmount } from '../core/runtime/money.js';
 import { untilInterrupted } from '../core/work/regions.js';
 import { ConfigError } from '../errors.js';
-import type { Ticket } from './accounts/ticket.js';
+import type { Ticket } from './accounts/settlements.js';
 import { wasNotSent } from './refusals.js';
 import { NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 

@@ -10,15 +10,15 @@ import { interruptible } from '../core/work/regions.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
 import { Accountant } from './accounts/accounting.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './accounts/limits.js';
-import { defaultTimeoutMs, type FetchSettings, meteredFetch } from './adapters/fetch.js';
+import { defaultTimeoutMs, type FetchSettings, meteredFetch } from './adapters/exchanges.js';
 import { forwardingFetch } from './adapters/forwarding.js';
 import { instrument, uninstrument } from './adapters/instrument.js';
 import { hookLangChain } from './adapters/langchain.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
 import { type ProviderUrls, withEndpoint } from './endpoint.js';
+import type { TokenEstimate } from './estimates.js';
 import { sendingFor } from './nesting.js';
-import type { TokenEstimate } from './pricing/estimates.js';
-import { Prices, type PricesEntry } from './pricing/prices.js';
+import { Prices, type PricesEntry } from './prices.js';
 import { unsent } from './refusals.js';
 
 const OPTIONS = [

@@ -3,11 +3,11 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter } from 'runstate-cluster-sdk';
-import { Estimator } from '../../dist/llm/pricing/estimates.js';
+import { Estimator } from '../../dist/llm/estimates.js';
 import { remedyFor } from '../../dist/llm/pricing/guesses.js';
-import { largestImage, largestOutput } from '../../dist/llm/pricing/model-limits.js';
+import { largestImage, largestOutput } from '../../dist/llm/models.js';
 import { findEntry } from '../../dist/llm/pricing/model-names.js';
-import { Prices } from '../../dist/llm/pricing/prices.js';
+import { Prices } from '../../dist/llm/prices.js';
 import { exhaustedSeconds, rateLimited } from '../../dist/llm/formats/rate-limits.js';
 import { EventReader, FrameReader, JsonReader, readerFor } from '../../dist/llm/readers.js';
 import { apiOf, measure, paidEndpoint, withStreamUsage } from '../../dist/llm/requests.js';

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
-import { demandOf } from '../../dist/llm/adapters/fetch.js';
+import { demandOf } from '../../dist/llm/adapters/exchanges.js';
 import { keysFor } from '../../dist/llm/accounts/pauses.js';
 import { cases } from '../support/fixtures.js';
 import { startClient } from '../support/verbs.js';

@@ -12,15 +12,15 @@ import { BudgetExceededError, ConfigError, NotFoundError } from '../../errors.js
 import { type Hold, holdDeclared } from '../../limits/holds.js';
 import { checkBudgets } from '../../runs/owners.js';
 import { currentRun, type Run } from '../../runs/run.js';
-import { Estimator, type TokenEstimate } from '../pricing/estimates.js';
+import { Estimator, type TokenEstimate } from '../estimates.js';
+import type { Price, Prices } from '../prices.js';
 import { undated } from '../pricing/model-names.js';
-import type { Price, Prices } from '../pricing/prices.js';
 import { finalRefusal } from '../refusals.js';
 import type { Demand } from '../usage.js';
 import { type Limits, unitsOf } from './limits.js';
 import { explainRefusal, explainUnlimited, WaitCheck } from './reservations.js';
+import { type BillingTerms, Ticket } from './settlements.js';
 import { forgetStored } from './stored-limits.js';
-import { type BillingTerms, Ticket } from './ticket.js';
 
 const MODEL_CHARACTERS = 256;
 const FIRST_LOOKUP_INTERVAL_MS = 60_000;

@@ -9,7 +9,7 @@ import type { Space } from '../../core/session/space.js';
 import { AuthError, ConfigError } from '../../errors.js';
 import { budgetFields, type OptionalBudget, parseBudget } from '../../limits/budget-settings.js';
 import { noteDeclared } from '../../runs/spending.js';
-import type { TokenEstimate } from '../pricing/estimates.js';
+import type { TokenEstimate } from '../estimates.js';
 import { findEntry } from '../pricing/model-names.js';
 import type { Demand } from '../usage.js';
 import { ALL_PAUSES, keysFor, type Pause } from './pauses.js';

@@ -12,7 +12,7 @@ import type { Wire } from '../../core/transport/routes.js';
 import { ConflictError } from '../../errors.js';
 import type { Settlement } from '../../limits/holds.js';
 import type { Accountant } from '../accounts/accounting.js';
-import { billed, type Ticket } from '../accounts/ticket.js';
+import { billed, type Ticket } from '../accounts/settlements.js';
 import { FORMATS } from '../formats/index.js';
 import { measure } from '../requests.js';
 import type { Api, Billed, Demand } from '../usage.js';

@@ -21,7 +21,7 @@ import { refuse } from '../refusals.js';
 import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from '../requests.js';
 import { checkUrl, Coverage, endpoints, furtherPathsOn } from '../servers.js';
 import { copies, type Copy } from './copies.js';
-import { type FetchSettings, meteredFetch } from './fetch.js';
+import { type FetchSettings, meteredFetch } from './exchanges.js';
 import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
 import { reportMissed, type Why } from './missed.js';
 import { patchFetch, patchHttpClients, restoreFetch } from './patches.js';

@@ -5,9 +5,9 @@ import { describeError } from '../../core/runtime/log.js';
 import { formatAmount } from '../../core/runtime/money.js';
 import type { Fields } from '../../durable/history/store.js';
 import type { Hold, Settlement } from '../../limits/holds.js';
-import type { Estimator, TokenEstimate } from '../pricing/estimates.js';
+import type { Estimator, TokenEstimate } from '../estimates.js';
+import type { Price, Quote } from '../prices.js';
 import { remedyFor } from '../pricing/guesses.js';
-import type { Price, Quote } from '../pricing/prices.js';
 import {
   type Billed,
   countedInput,

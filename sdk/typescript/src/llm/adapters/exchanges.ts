@@ -13,13 +13,13 @@ import { checkRequest, warnIfLate, warnIfUnrecorded } from '../../runs/owners.js
 import { hasJobOrRun } from '../../runs/run.js';
 import type { Accountant } from '../accounts/accounting.js';
 import { credentialOf } from '../accounts/pauses.js';
-import type { Ticket } from '../accounts/ticket.js';
+import type { Ticket } from '../accounts/settlements.js';
+import type { TokenEstimate } from '../estimates.js';
 import { at, isSet, type Json, objectAt, parse } from '../formats/fields.js';
 import { isMediaPath, type MediaRequest, readRequest } from '../formats/media.js';
 import { exhaustedSeconds, rateLimited } from '../formats/rate-limits.js';
 import { currentSender, sendingFor } from '../nesting.js';
 import { isPaidPost } from '../paid.js';
-import type { TokenEstimate } from '../pricing/estimates.js';
 import { remedyFor } from '../pricing/guesses.js';
 import { readerFor } from '../readers.js';
 import { NotConnected, refuse, unsent, wasNotSent } from '../refusals.js';

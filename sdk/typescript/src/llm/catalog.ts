@@ -4,10 +4,10 @@ import { readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
 import type * as GenaiPrices from '@pydantic/genai-prices';
-import { debug } from '../../core/runtime/log.js';
-import { parseAmount } from '../../core/runtime/money.js';
-import { type Counts, type Demand, totalCounts, type Usage } from '../usage.js';
-import { hostOf, optionsOf, surcharges } from './guesses.js';
+import { debug } from '../core/runtime/log.js';
+import { parseAmount } from '../core/runtime/money.js';
+import { type Counts, type Demand, totalCounts, type Usage } from './usage.js';
+import { hostOf, optionsOf, surcharges } from './pricing/guesses.js';
 
 type Library = typeof GenaiPrices;
 

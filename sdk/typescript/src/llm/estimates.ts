@@ -1,9 +1,9 @@
 /** Predicts the tokens of a call from its request and from recent calls of the same model. */
 
-import { sum } from '../formats/fields.js';
-import { rememberContext } from '../stored-context.js';
-import { countedInput, type Counts, type Demand, type PartialUsage, type Usage } from '../usage.js';
-import { largestImage } from './model-limits.js';
+import { sum } from './formats/fields.js';
+import { largestImage } from './models.js';
+import { rememberContext } from './stored-context.js';
+import { countedInput, type Counts, type Demand, type PartialUsage, type Usage } from './usage.js';
 
 const HISTORY_CALLS = 16;
 const FIRST_OUTPUT_TOKENS = 4096;

@@ -1,16 +1,16 @@
 /** Prices usage exactly, with the user's `prices` or with genai-prices. Amounts are integers, as in `money.ts`. */
 
-import { checkCount, checkOptions, show } from '../../config/arguments.js';
-import { isPlainObject } from '../../core/runtime/json.js';
-import { type Amount, parseAmount } from '../../core/runtime/money.js';
-import { ConfigError } from '../../errors.js';
-import { deploymentOf } from '../requests.js';
-import { type Counts, type Demand, NO_TOKENS, totalCounts, type Usage } from '../usage.js';
+import { checkCount, checkOptions, show } from '../config/arguments.js';
+import { isPlainObject } from '../core/runtime/json.js';
+import { type Amount, parseAmount } from '../core/runtime/money.js';
+import { ConfigError } from '../errors.js';
 import { type Catalog, FEES, type Itemize, type Listing, openCatalog, rateOf12hWrite } from './catalog.js';
 import type { TokenEstimate } from './estimates.js';
-import { OPTIONS, optionsOf, ownPrices } from './guesses.js';
-import { largestOutput } from './model-limits.js';
-import { findEntry, undated } from './model-names.js';
+import { largestOutput } from './models.js';
+import { OPTIONS, optionsOf, ownPrices } from './pricing/guesses.js';
+import { findEntry, undated } from './pricing/model-names.js';
+import { deploymentOf } from './requests.js';
+import { type Counts, type Demand, NO_TOKENS, totalCounts, type Usage } from './usage.js';
 
 const MILLION = 1_000_000n;
 const OPTION = new RegExp(` (?=(?:${OPTIONS.join('|')})=)`);
