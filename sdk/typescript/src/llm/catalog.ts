@@ -6,13 +6,26 @@ import { join } from 'node:path';
 import type * as GenaiPrices from '@pydantic/genai-prices';
 import { debug } from '../core/runtime/log.js';
 import { parseAmount } from '../core/runtime/money.js';
-import { type Counts, type Demand, totalCounts, type Usage } from './usage.js';
-import { hostOf, optionsOf, surcharges } from './pricing/guesses.js';
+import { type Counts, type Demand, totalCounts, type Usage, type Variant } from './usage.js';
 
 type Library = typeof GenaiPrices;
 
 /** The counts that have a fee instead of a price per token, and the names of their rates. */
 export const FEES = { web_searches: 'web_searches_kcount', storage_searches: 'storage_searches_kcount' } as const;
+
+const STANDARD = [
+  'default',
+  'auto',
+  'standard',
+  'standard_only',
+  'on_demand',
+  'unspecified',
+  'global',
+  'not_available',
+];
+const OPENAI_REGION = /^https:\/\/([^./]+)\.api\.openai\.com\//;
+const VERTEX_LOCATION = /\/locations\/([^/]+)\//;
+const VERTEX = /aiplatform\.|\/locations\/|\/publishers\//;
 
 /** Each rate, with the amount that it applies to in millionths of the rate's unit. For tokens, that is their number. */
 export type Items = (readonly [rate: bigint, millionths: number])[];
@@ -25,11 +38,6 @@ export interface Listing {
   itemize: Itemize;
   /** Returns whether a call with this input has other rates than a short one. */
   isLong(inputTokens: number): boolean;
-}
-
-/** genai-prices has no rate for 12-hour cache writes. Others list 2.5 times the input price, or 2 for some models. */
-export function rateOf12hWrite(inputRate: bigint): bigint {
-  return (inputRate * 5n) / 2n;
 }
 
 export interface Catalog {
@@ -128,6 +136,32 @@ function lacking({ model, model_price: rates, provider }: GenaiPrices.PriceCalcu
   ];
 }
 
+/** Returns the options that are not standard, as they follow a model's name in `prices`, or `''` if all are. */
+export function optionsOf(variant: Variant = {}): string {
+  const chosen = Object.entries(variant).filter(([, value]) => !STANDARD.includes(value));
+  return chosen
+    .map(([name, value]) => `${name}=${value}`)
+    .sort()
+    .join(' ');
+}
+
+/** Returns the name for a provider that is only inferred. A call that is metered by hand has no URL. */
+function hostOf(url: string | undefined): string {
+  return `host=${url?.split('/')[2]?.replace(/[[\]]/g, '') ?? 'unknown'}`;
+}
+
+/** Returns why the list's price of a model does not hold at this URL. `provider` and `model` are the list's IDs. */
+function surcharges(url: string, provider: string, model: string, audio: boolean): string[] {
+  const region = OPENAI_REGION.exec(url)?.[1];
+  if (region !== undefined) return [`region=${region}`];
+  if (provider !== 'google' || !VERTEX.test(url)) return [];
+  // Claude costs more in every region, and other models in a multi-region, such as `eu`.
+  const location = VERTEX_LOCATION.exec(url)?.[1] ?? 'global';
+  if (location !== 'global' && (model.includes('claude') || !location.includes('-'))) return [`region=${location}`];
+  // Gemini's own API serves these with newer models, whose rates the list has for both.
+  return model === 'gemini-2.5-pro' || (audio && model === 'gemini-2.5-flash') ? ['platform=vertex'] : [];
+}
+
 /**
  * The package computes in floating point, so it is asked only for whole numbers. With a price of one million for one
  * item and none for the others, its total is the amount of that item, after subtracting overlaps such as cached tokens.
@@ -152,4 +186,9 @@ function rateFor(price: number | GenaiPrices.TieredPrices, inputTokens: number):
   if (typeof price === 'number') return price;
   const reached = price.tiers.filter(({ start }) => inputTokens > start).sort((a, b) => b.start - a.start);
   return reached[0]?.price ?? price.base;
+}
+
+/** genai-prices has no rate for 12-hour cache writes. Others list 2.5 times the input price, or 2 for some models. */
+export function rateOf12hWrite(inputRate: bigint): bigint {
+  return (inputRate * 5n) / 2n;
 }

@@ -3,17 +3,31 @@
 import { AsyncResource } from 'node:async_hooks';
 import { randomBytes } from 'node:crypto';
 import { once } from 'node:events';
-import { createServer, type IncomingMessage, type ServerResponse } from 'node:http';
-import type { AddressInfo } from 'node:net';
+import http, { createServer, type IncomingMessage, type ServerResponse } from 'node:http';
+import https from 'node:https';
+import type { AddressInfo, Socket } from 'node:net';
 import { unescape } from 'node:querystring';
+import { pipeline, Readable, type Transform } from 'node:stream';
+import zlib from 'node:zlib';
 import { isTransient, refusalOf } from '../codes.js';
+import { chooseProxies, type Proxy } from '../config/forward-proxy.js';
+import { startIoTimer } from '../core/runtime/clock.js';
+import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../core/transport/tunnel.js';
 import { untilInterrupted } from '../core/work/regions.js';
 import { outsideHistory } from '../durable/state/routines.js';
-import { BudgetExceededError, LeaseLostError, type RunstateError, StoppedError, TimeoutError } from '../errors.js';
+import {
+  BudgetExceededError,
+  ConfigError,
+  LeaseLostError,
+  type RunstateError,
+  StoppedError,
+  TimeoutError,
+} from '../errors.js';
 import type { Accountant } from './accounts/accounting.js';
+import { unpatchedFetch } from './adapters/patches.js';
 import { at } from './formats/fields.js';
-import { isPaidPost } from './paid.js';
-import { apiOf, isSigned } from './requests.js';
+import { NotConnected } from './refusals.js';
+import { apiOf, isPaidPost, isSigned } from './requests.js';
 import { checkUrl, endpoints } from './servers.js';
 
 const HOST = '127.0.0.1';
@@ -24,6 +38,17 @@ const NOT_IN_REQUESTS = new Set([...HOP_BY_HOP, ...FRAMING, 'host', 'expect', 'a
 const NOT_IN_RESPONSES = new Set([...HOP_BY_HOP, ...FRAMING, 'content-encoding']);
 const UNTRUSTED = /CERT|^UNABLE_TO_VERIFY/;
 const VERSIONED = /\/v\d|\/deployments\/|\/model\//; // clients differ in whether they add the version
+
+const CONNECT_MS = 10_000; // the agent's own timeout covers the rest of a call
+const KEEP_ALIVE_MS = 60_000; // probes stop a NAT gateway from dropping the connection of a long, silent call
+const WITHOUT_BODY = [204, 205, 304];
+const DECODERS = new Map<string, () => Transform>([
+  ['gzip', zlib.createGunzip],
+  ['x-gzip', zlib.createGunzip],
+  ['deflate', zlib.createInflate],
+  ['br', zlib.createBrotliDecompress],
+]);
+const originalFetch = globalThis.fetch;
 
 /** The base URL of one provider, or of several by any names. */
 export type ProviderUrls = string | Readonly<Record<string, string>>;
@@ -190,4 +215,88 @@ function fail(response: ServerResponse, status: number, cause: string): void {
     ...(status < 500 && { 'x-should-retry': 'false' }),
   });
   response.end(JSON.stringify({ type: 'error', message, error: { type: 'runstate_error', message } }));
+}
+
+// ------------------------------------------------------------------ the request to the provider
+
+/**
+ * Returns a `fetch` for a URL, headers and a complete body. Node's own ignores proxies, and gives up after five silent
+ * minutes, so this uses the global one only if the program has replaced that.
+ */
+export function forwardingFetch(warn: (message: string) => void): typeof fetch {
+  return (input, init) => {
+    if (unpatchedFetch() !== originalFetch) return fetch(input, init);
+    const url = input as URL;
+    let proxy: Proxy | undefined;
+    try {
+      proxy = chooseProxies('env', [url.origin])[url.origin];
+    } catch (error) {
+      if (!(error instanceof ConfigError)) throw error;
+      warn(`the endpoint connects to ${url.hostname} without a proxy, because of ${error.message}`);
+    }
+    return sendRequest(url, init!, proxy);
+  };
+}
+
+/** Each request has its own connection. One that the provider has just closed would make a call's outcome unknown. */
+function sendRequest(
+  url: URL,
+  { method, headers, body, signal }: RequestInit,
+  proxy: Proxy | undefined,
+): Promise<Response> {
+  const secure = url.protocol === 'https:';
+  const relay = secure ? undefined : proxy;
+  const options: TunnelOptions = {
+    method,
+    path: (relay ? url.origin : '') + url.pathname + url.search,
+    headers: { ...Object.fromEntries(new Headers(headers)), host: url.host, ...(relay && proxyCredentials(relay)) },
+    agent: proxy && secure ? new TunnelAgent() : false,
+    signal: signal ?? undefined,
+  };
+  return new Promise((resolve, reject) => {
+    let [isConnected, tunnel] = [false, undefined as http.ClientRequest | undefined];
+    const giveUp = (error: NodeJS.ErrnoException): void => {
+      const code = `${error.code ?? error.name}${proxy ? ` through the proxy ${proxy.url}` : ''}`;
+      reject(new TypeError('fetch failed', { cause: isConnected ? error : new NotConnected(code) }));
+      cancelTimer();
+      tunnel?.destroy();
+      request.destroy();
+    };
+    const cancelTimer = startIoTimer(CONNECT_MS, () => giveUp(new NotConnected('ETIMEDOUT')));
+    options.openTunnel = (done) => {
+      tunnel = requestTunnel(proxy!, url).on('error', done);
+      tunnel.on('connect', ({ statusCode = 0 }, socket) => {
+        if (statusCode >= 200 && statusCode < 300) return done(null, socket);
+        socket.destroy();
+        done(new NotConnected(`HTTP ${statusCode}`));
+      });
+    };
+    const request = (secure ? https : http).request(relay?.url ?? url, options);
+    request.on('socket', (socket: Socket) =>
+      socket.once(secure ? 'secureConnect' : 'connect', () => {
+        isConnected = true;
+        cancelTimer();
+        socket.setKeepAlive(true, KEEP_ALIVE_MS);
+      }),
+    );
+    request.on('error', giveUp).on('response', (reply) => {
+      try {
+        resolve(toResponse(reply, method));
+      } catch (error) {
+        giveUp(error as Error); // a status or a header that `Response` rejects
+      }
+    });
+    request.end(body ?? undefined);
+  });
+}
+
+function toResponse(reply: http.IncomingMessage, method: string | undefined): Response {
+  const fields = Object.entries(reply.headersDistinct).flatMap(([name, values]) =>
+    values!.map((value): [string, string] => [name, value]),
+  );
+  const init = { status: reply.statusCode!, headers: fields };
+  if (method === 'HEAD' || WITHOUT_BODY.includes(init.status)) return (reply.resume(), new Response(null, init));
+  const decoder = DECODERS.get(reply.headers['content-encoding']?.toLowerCase() ?? '');
+  const body = decoder ? pipeline(reply, decoder(), () => {}) : reply;
+  return new Response(Readable.toWeb(body) as ReadableStream<Uint8Array>, init);
 }

@@ -1,14 +1,18 @@
-/** Predicts the tokens of a call from its request and from recent calls of the same model. */
+/** Predicts the tokens of a call from its request, its model's recent calls and the response that it continues. */
 
+import { hash } from 'node:crypto';
 import { sum } from './formats/fields.js';
 import { largestImage } from './models.js';
-import { rememberContext } from './stored-context.js';
 import { countedInput, type Counts, type Demand, type PartialUsage, type Usage } from './usage.js';
 
 const HISTORY_CALLS = 16;
 const FIRST_OUTPUT_TOKENS = 4096;
 const FIRST_HIDDEN_TOKENS = 2048;
 const FIRST_TYPICAL_TOKENS = 512;
+const RESPONSES_MAX = 10_000;
+
+/** The sizes of this process's responses, oldest first, by the hash of their reference, which can be long. */
+const sizes = new Map<string, number>();
 
 export interface TokenEstimate {
   inputTokens: number;
@@ -102,4 +106,15 @@ export class Estimator {
   #hidden(demand: Demand): number {
     return demand.opaque ? Math.max(...this.#hiddenInputs) : 0;
   }
+}
+
+/** Notes the input and output tokens of a response, all of which are input of a request that continues it. */
+export function rememberContext(reference: string, counts: Counts): void {
+  sizes.set(hash('sha256', reference), counts.input_tokens + counts.output_tokens);
+  if (sizes.size > RESPONSES_MAX) sizes.delete(sizes.keys().next().value!);
+}
+
+/** Returns the tokens of a response, or `undefined` if this process has not seen it or has forgotten it. */
+export function contextTokens(reference: string): number | undefined {
+  return sizes.get(hash('sha256', reference));
 }

@@ -1,9 +1,11 @@
 /**
- * The most tokens that a model can write, and that it counts for one image. `llm.json` specifies both for both SDKs.
+ * What a model's name tells: its entry in `models` and `prices`, its largest output, and the tokens of one image.
  *
- * The first pattern that occurs in a model's name decides. Where a family's models or providers differ, its row has the
- * highest value.
+ * `llm.json` specifies the two tables for both SDKs. The first pattern that occurs in a model's name decides. Where a
+ * family's models or providers differ, its row has the highest value.
  */
+
+const DATE = /(-20\d{2}-[01]\d-[0-3]\d|[-@]20\d{2}[01]\d[0-3]\d)$/;
 
 const OUTPUTS: [RegExp, number][] = [
   [/gpt-4(-turbo|-[0-9]{4}|$)/i, 8_192],
@@ -31,6 +33,18 @@ const IMAGES: [RegExp, number][] = [
   [/gpt-(4|5($|-|\.[1-5]))/i, 12_000],
 ];
 const OTHER_IMAGE = 36_000;
+
+/** Returns the first exact entry for these names, or else the first for a name without its snapshot date. */
+export function findEntry<T>(entries: ReadonlyMap<string, T>, ...models: string[]): T | undefined {
+  if (entries.size === 0) return undefined;
+  const names = [...models, ...models.map(undated)];
+  return names.map((name) => entries.get(name)).find((entry) => entry !== undefined);
+}
+
+/** Returns a model's name without the date of its snapshot. */
+export function undated(model: string): string {
+  return model.replace(DATE, '');
+}
 
 /** Returns the most output tokens of one choice, including reasoning, if the request sets no limit. */
 export function largestOutput(model: string): number {

@@ -12,7 +12,7 @@ export interface Sender {
   isBlock?: boolean;
 }
 
-/** All copies of the SDK in this process share the marks, so keep their form. See `copies.ts`. */
+/** All copies of the SDK in this process share the marks, so keep their form. See `Copy` in `instrument.ts`. */
 const marks = ((globalThis as Record<symbol, unknown>)[Symbol.for('runstate.senders')] ??=
   callStorage()) as AsyncLocalStorage<{ sender?: Sender }>;
 

@@ -1,22 +1,33 @@
-/** Prices usage exactly, with the user's `prices` or with genai-prices. Amounts are integers, as in `money.ts`. */
+/**
+ * Prices usage exactly, with the user's `prices` or with genai-prices. Amounts are integers, as in `money.ts`.
+ *
+ * Whatever makes a price a guess has a name in `Price.unpriced`, beside those of tools and quantities. Most have the form
+ * `what=value`, and `remedyFor` says how the user can make the price exact.
+ */
 
 import { checkCount, checkOptions, show } from '../config/arguments.js';
 import { isPlainObject } from '../core/runtime/json.js';
 import { type Amount, parseAmount } from '../core/runtime/money.js';
 import { ConfigError } from '../errors.js';
-import { type Catalog, FEES, type Itemize, type Listing, openCatalog, rateOf12hWrite } from './catalog.js';
+import { type Catalog, FEES, type Itemize, type Listing, openCatalog, optionsOf, rateOf12hWrite } from './catalog.js';
 import type { TokenEstimate } from './estimates.js';
-import { largestOutput } from './models.js';
-import { OPTIONS, optionsOf, ownPrices } from './pricing/guesses.js';
-import { findEntry, undated } from './pricing/model-names.js';
+import { findEntry, largestOutput, undated } from './models.js';
 import { deploymentOf } from './requests.js';
 import { type Counts, type Demand, NO_TOKENS, totalCounts, type Usage } from './usage.js';
 
 const MILLION = 1_000_000n;
+const OPTIONS = ['inference_geo', 'service_tier', 'speed'];
 const OPTION = new RegExp(` (?=(?:${OPTIONS.join('|')})=)`);
 const REPORTS_COST = ['openrouter', 'x-ai'];
 const REPORTS_COST_URL = /^https:\/\/((api\.)?openrouter\.ai|api\.x\.ai)\//;
 const RATES = ['input', 'output', 'cacheRead', 'cacheWrite', 'cacheWrite1h', 'cacheWrite12h'] as const;
+const ENTRY_FIELDS = new Map([
+  ['cache_read', 'cacheRead'],
+  ['cache_write', 'cacheWrite'],
+  ['cache_write_1h', 'cacheWrite1h'],
+  ['cache_write_12h', 'cacheWrite12h'],
+  ['long_context', 'longContext'],
+]);
 // A stored prompt or agent names no model. Until the response does, it has the prices of an expensive one.
 const UNNAMED_MODEL = { input: 10, output: 50, cacheRead: 1, cacheWrite: '12.5' };
 
@@ -47,7 +58,7 @@ type Entry = (listed: () => Listing | undefined) => Itemize;
 /** The price of some usage. */
 export interface Price {
   amount: bigint;
-  /** What the amount leaves out or only approximates. See `guesses.ts`. */
+  /** What the amount leaves out or only approximates. See `remedyFor`. */
   unpriced: string[];
   /** The name and version of the price list, if one priced any of it. */
   priceList?: string | undefined;
@@ -319,4 +330,20 @@ function parseRates(prices: ModelPrices, what: string): Itemize {
     if (optionsOf(variant)) unpriced.push(optionsOf(variant));
     return { items: [...items], unpriced };
   };
+}
+
+/** Returns the sentence that says how to price `name` in a call of `model`, or `undefined` if no option can. */
+export function remedyFor(name: string, model: string): string | undefined {
+  if (ENTRY_FIELDS.has(name)) return `Add ${ENTRY_FIELDS.get(name)} to the model's entry in prices`;
+  const [, what, value] = /^(\w+)=(.+)$/.exec(name) ?? [];
+  if (what === undefined) return undefined;
+  const entry = what === 'model' ? value! : OPTIONS.includes(what) ? `${model} ${name}` : model;
+  const own = ownPrices(entry);
+  if (what !== 'host') return `Pass ${own}`;
+  return `If the call is billed at a listed provider's prices, name it with the provider option. Otherwise pass ${own}`;
+}
+
+/** Returns the words that ask for an entry in `prices`. */
+function ownPrices(entry: string): string {
+  return `prices: { ${show(entry)}: { input: ..., output: ..., cacheRead: ... } } to the meter, in dollars per million tokens`;
 }

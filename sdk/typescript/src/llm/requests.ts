@@ -1,11 +1,11 @@
 /** Recognizes a provider request, and measures it without a tokenizer. */
 
 import { unescape } from 'node:querystring';
+import { contextTokens } from './estimates.js';
 import { BYTES_PER_TOKEN, priceVariant } from './formats/base.js';
 import { at, isObject, type Json, objectAt, parse, sum, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import { modelOf } from './formats/interactions.js';
-import { contextTokens } from './stored-context.js';
 import type { Api, Demand } from './usage.js';
 
 const TEMPLATE_TOKENS = 256; // the most that a chat template adds, beyond what the JSON syntax of each message covers
@@ -49,15 +49,18 @@ const INPUT_FIELDS = ['messages', 'input', 'prompt', 'contents', 'content', 'req
 const FOREIGN_INPUT_FIELDS = [...INPUT_FIELDS, 'message', 'texts', 'query'];
 const TIER_HEADERS = ['x-vertex-ai-llm-shared-request-type', 'x-amzn-bedrock-service-tier'];
 
-/** Returns a request without its IDs, or `undefined` if it is known to change nothing at the provider. */
-export function effectOf(method: string, path: string): string | undefined {
-  const isSafe = ['GET', 'HEAD', 'OPTIONS'].includes(method) || HARMLESS.test(path);
-  return isSafe ? undefined : `${method} ${path.replace(ID, '{id}')}`;
-}
-
-function isFree(path: string): boolean {
-  return FREE.some((pattern) => pattern.test(path));
-}
+// These requests are known to cost money, among those that the meter does not understand. A meter with a budget refuses
+// them, and only warns of other unknown requests. Batches are not among them, because a program reserves their cost
+// itself. Neither is Ollama's API, which is usually local. `sdk/fixtures/llm_paid.json` specifies them for both SDKs.
+const PAID = [
+  /\/(images\/(generations|edits|variations)|audio\/(speech|transcriptions|translations))\/?$/,
+  /\/(videos(\/(generations|edits|extensions|[^/]+\/remix))?|ocr|rerank|fine_tuning\/jobs)\/?$/,
+  /\/(threads(\/[^/]+)?\/runs|submit_tool_outputs|realtime\/calls|live\/sessions|(agents|v1)\/sessions\/[^/]+\/events)\/?$/,
+  /\/(ai\/[a-z]+-model|v[12]\/(chat|generate|embed)|model\/.+\/invoke(-with-[a-z-]+)?|async-invoke)\/?$/,
+  /:(predict|predictLongRunning|rawPredict|streamRawPredict)$|mistral.*\/conversations(\/|$)/,
+];
+const PAID_HOST = /^(ai-gateway\.vercel\.sh|api\.cohere\.(com|ai))$/;
+const MODEL_SOCKET = /\/v1\/(responses|realtime)\/?$|BidiGenerate/;
 
 /**
  * Returns the API of a POST to this path, or `undefined` if it is not metered.
@@ -67,6 +70,19 @@ function isFree(path: string): boolean {
 export function apiOf(path: string, content?: string): Api | undefined {
   if (content !== undefined && INVOKE.test(path) && !content.includes('"anthropic_version"')) return undefined;
   return isFree(path) ? undefined : route(path).api;
+}
+
+function isFree(path: string): boolean {
+  return FREE.some((pattern) => pattern.test(path));
+}
+
+/** Returns the API, the cloud and the model that a path names. */
+function route(path: string): { api?: Api; cloud?: string | undefined; model?: string } {
+  for (const [pattern, api, cloud] of ROUTES) {
+    const found = pattern.exec(path);
+    if (found) return { api, cloud, model: unescape(found[1] ?? '').replace(MODEL_ARN, '') };
+  }
+  return {};
 }
 
 /** Returns whether the body of a POST to this path can show that it calls a model. */
@@ -99,18 +115,30 @@ export function isForeignCall(path: string, content: string | undefined): boolea
   return textAt(body, 'model') !== '' && FOREIGN_INPUT_FIELDS.some((field) => field in body);
 }
 
-/** Returns the API, the cloud and the model that a path names. */
-function route(path: string): { api?: Api; cloud?: string | undefined; model?: string } {
-  for (const [pattern, api, cloud] of ROUTES) {
-    const found = pattern.exec(path);
-    if (found) return { api, cloud, model: unescape(found[1] ?? '').replace(MODEL_ARN, '') };
-  }
-  return {};
+/** Returns whether a WebSocket leads to a model, whatever its server. */
+export function isModelSocket(path: string): boolean {
+  return MODEL_SOCKET.test(path);
 }
 
 /** Returns an unmetered path without its IDs, or `undefined` if a POST to it is known to be free. */
 export function paidEndpoint(host: string, path: string): string | undefined {
   return isFree(path) && !MISTRAL_CONVERSATION.test(host + path) ? undefined : path.replace(ID, '{id}');
+}
+
+/** Returns whether a POST to a provider is known to cost money. */
+export function isPaidPost(host: string, path: string): boolean {
+  return PAID.some((pattern) => pattern.test(host + path)) && paidEndpoint(host, path) !== undefined;
+}
+
+/** Returns whether a server that `instrument` does not cover is known to bill its model calls. */
+export function isPaidHost(host: string): boolean {
+  return PAID_HOST.test(host);
+}
+
+/** Returns a request without its IDs, or `undefined` if it is known to change nothing at the provider. */
+export function effectOf(method: string, path: string): string | undefined {
+  const isSafe = ['GET', 'HEAD', 'OPTIONS'].includes(method) || HARMLESS.test(path);
+  return isSafe ? undefined : `${method} ${path.replace(ID, '{id}')}`;
 }
 
 /** Returns the demand of a request. `url` has no query, and `content` is the JSON text of `body`. */
@@ -139,10 +167,20 @@ export function measure(api: Api, url: string, body: Json, content: string, head
   };
 }
 
+/** Returns the name of the Azure deployment that a URL addresses. */
+export function deploymentOf(url: string): string | undefined {
+  return DEPLOYMENT.exec(url)?.[1];
+}
+
 /** Returns whether a cache setting has the value "1h". Providers and gateways differ in its name and position. */
 function asksForLongCache(value: unknown, isSetting = false): boolean {
   if (typeof value !== 'object' || value === null) return isSetting && value === '1h';
   return Object.entries(value).some(([name, item]) => asksForLongCache(item, isSetting || CACHE_SETTING.test(name)));
+}
+
+function characters(value: unknown): number {
+  if (typeof value === 'string') return value.length;
+  return typeof value === 'object' && value !== null ? sum(Object.values(value).map(characters)) : 0;
 }
 
 /** Returns whether a request has an AWS signature, which covers its body and expires. */
@@ -166,14 +204,4 @@ export function withStreamUsage(api: Api, body: Json, content: string): string |
 /** Returns whether the body of an error blames the field that `withStreamUsage` has added. */
 export function rejectsStreamUsage(content: string): boolean {
   return /stream_options|include_usage/.test(content);
-}
-
-/** Returns the name of the Azure deployment that a URL addresses. */
-export function deploymentOf(url: string): string | undefined {
-  return DEPLOYMENT.exec(url)?.[1];
-}
-
-function characters(value: unknown): number {
-  if (typeof value === 'string') return value.length;
-  return typeof value === 'object' && value !== null ? sum(Object.values(value).map(characters)) : 0;
 }

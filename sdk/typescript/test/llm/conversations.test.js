@@ -9,7 +9,7 @@ import { FORMATS } from '../../dist/llm/formats/index.js';
 import { KnownItems } from '../../dist/llm/formats/items.js';
 import { Summary } from '../../dist/llm/formats/summaries.js';
 import { readerFor } from '../../dist/llm/readers.js';
-import { EarlierRequests, identify } from '../../dist/llm/adapters/recording/request-identity.js';
+import { EarlierRequests, identify } from '../../dist/llm/adapters/recording/recorded-form.js';
 import { cases } from '../support/fixtures.js';
 import { encodedEvents } from '../support/providers.js';
 

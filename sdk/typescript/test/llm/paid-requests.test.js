@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
-import { isPaidPost } from '../../dist/llm/paid.js';
+import { isPaidPost } from '../../dist/llm/requests.js';
 import { classify } from '../../dist/core/work/verdicts.js';
 import { cases } from '../support/fixtures.js';
 import { startClient } from '../support/verbs.js';

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import OpenAI from 'openai';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
-import { rememberContext } from '../../dist/llm/stored-context.js';
+import { rememberContext } from '../../dist/llm/estimates.js';
 import { NO_TOKENS } from '../../dist/llm/usage.js';
 import { start } from '../queues/helpers.js';
 import { deferred, eventually } from '../support/server.js';

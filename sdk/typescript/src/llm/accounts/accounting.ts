@@ -1,7 +1,9 @@
 /** Decides what each call needs, and acquires it in one hold. */
 
+import { getByName, putByName } from '../../core/resources/lookup.js';
 import { refuseInCheck } from '../../core/runtime/checking.js';
-import { now } from '../../core/runtime/clock.js';
+import { now, startTimer } from '../../core/runtime/clock.js';
+import { formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.js';
 import type { Space } from '../../core/session/space.js';
 import { noteRefusal } from '../../core/work/context.js';
 import { currentJob } from '../../core/work/job-context.js';
@@ -13,18 +15,18 @@ import { type Hold, holdDeclared } from '../../limits/holds.js';
 import { checkBudgets } from '../../runs/owners.js';
 import { currentRun, type Run } from '../../runs/run.js';
 import { Estimator, type TokenEstimate } from '../estimates.js';
+import { undated } from '../models.js';
 import type { Price, Prices } from '../prices.js';
-import { undated } from '../pricing/model-names.js';
 import { finalRefusal } from '../refusals.js';
 import type { Demand } from '../usage.js';
-import { type Limits, unitsOf } from './limits.js';
-import { explainRefusal, explainUnlimited, WaitCheck } from './reservations.js';
+import { forgetStored, type Limits, unitsOf } from './limits.js';
 import { type BillingTerms, Ticket } from './settlements.js';
-import { forgetStored } from './stored-limits.js';
 
 const MODEL_CHARACTERS = 256;
-const FIRST_LOOKUP_INTERVAL_MS = 60_000;
+const FIRST_LOOKUP_INTERVAL_MS = 60_000; // for a budget that the meter omits
 const FREE: Price = { amount: 0n, unpriced: [] };
+const WAIT_MS = 1000; // a shorter wait needs no explanation
+const LOOKUP_INTERVAL_MS = 60_000; // of `WaitCheck`
 
 export interface Admission {
   /** Replaces the expected tokens. */
@@ -257,4 +259,80 @@ async function findBudget(space: Space, unchargedModel: string): Promise<string 
 
 function cheapest(prices: readonly Price[]): Price {
   return prices.reduce((least, priced) => (priced.amount < least.amount ? priced : least));
+}
+
+// ------------------------------------------------------------------ explanations
+
+/** Returns the cause of the large reservation of a request without an output limit, and the remedy. */
+function explainUnlimited(model: string, outputTokens: number, reserved: bigint): string {
+  return (
+    `A request for model '${model}' has no output limit, so it reserves ${formatAmount(reserved)} for up to ` +
+    `${outputTokens} output tokens. Set an output limit in the request, such as max_tokens, or raise the budget.`
+  );
+}
+
+interface Refused {
+  reserved: bigint;
+  /** The amount that `reserve: 'estimate'` would reserve. */
+  likely: bigint;
+  /** The result of `explainUnlimited`, if that is the cause of the amount. */
+  unlimited: string | undefined;
+}
+
+/** Returns a budget's refusal with its remedies. It is `exhausted` if the reservation exceeds the whole limit. */
+async function explainRefusal(
+  space: Space,
+  error: BudgetExceededError,
+  { reserved, likely, unlimited }: Refused,
+): Promise<BudgetExceededError> {
+  const remedies = unlimited === undefined ? [] : [unlimited];
+  let { details } = error;
+  if (!('key' in details) && (await exceedsLimit(space, String(details.name), reserved))) {
+    details = { ...details, exhausted: true };
+  }
+  const available = String(details.available); // negative if the budget is overdrawn
+  if (likely < reserved && /^[\d.]+$/.test(available) && likely <= parseAmount(available, 'available')) {
+    remedies.push(
+      `The meter reserves a call's worst-case price. To reserve its expected price of ${formatAmount(likely)} ` +
+        "instead, pass reserve: 'estimate'.",
+    );
+  }
+  const { code, status, requestId } = error;
+  const message = remedies.length > 0 ? [error.message.replace(/\.?$/, '.'), ...remedies].join(' ') : error.message;
+  return new BudgetExceededError(message, { code, status, requestId, details });
+}
+
+/** Reads the limit again, because a job must not fail for good over one that has been raised. */
+async function exceedsLimit(space: Space, budget: string, amount: bigint): Promise<boolean> {
+  const found = await putByName(space, 'budgets', budget, undefined).catch(() => undefined);
+  return found !== undefined && amount > BigInt(found.limitMinor) * minorUnit(found.scale);
+}
+
+/**
+ * Warns once if one meter's requests without an output limit wait for money.
+ *
+ * A request that waits does not learn what it waits for, so this reads the budgets, at most once a minute.
+ */
+class WaitCheck {
+  #dueAt = -Infinity;
+
+  /** Calls `warn` with the name of a budget that has waiters, if `wait` takes long. */
+  watch<T>(wait: Promise<T>, space: Space, budgets: readonly string[], warn: (budget: string) => void): Promise<T> {
+    const cancel = startTimer(WAIT_MS, () => {
+      if (now() < this.#dueAt) return;
+      this.#dueAt = now() + LOOKUP_INTERVAL_MS;
+      space.session.background.spawn(() => this.#check(space, budgets, warn));
+    });
+    return wait.finally(cancel);
+  }
+
+  async #check(space: Space, budgets: readonly string[], warn: (budget: string) => void): Promise<void> {
+    for (const name of budgets) {
+      const { id: budgetId } = await getByName(space, 'budgets', name);
+      const { waiting } = await space.call('GET /budgets/{budgetId}', { params: { budgetId } });
+      if (!waiting) continue;
+      this.#dueAt = Infinity;
+      return warn(name);
+    }
+  }
 }

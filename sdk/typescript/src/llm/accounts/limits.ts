@@ -3,17 +3,19 @@
 import { checkCount, checkName, checkOptions, show } from '../../config/arguments.js';
 import { checkAtServe, declare } from '../../core/resources/declarations.js';
 import type { Named } from '../../core/resources/lookup.js';
+import { now } from '../../core/runtime/clock.js';
 import { isPlainObject } from '../../core/runtime/json.js';
 import { type Amount, formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.js';
+import { timings } from '../../core/runtime/timings.js';
 import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
 import { AuthError, ConfigError } from '../../errors.js';
 import { budgetFields, type OptionalBudget, parseBudget } from '../../limits/budget-settings.js';
 import { noteDeclared } from '../../runs/spending.js';
 import type { TokenEstimate } from '../estimates.js';
-import { findEntry } from '../pricing/model-names.js';
+import { findEntry } from '../models.js';
 import type { Demand } from '../usage.js';
 import { ALL_PAUSES, keysFor, type Pause } from './pauses.js';
-import { readStored, type StoredLimits } from './stored-limits.js';
 
 // A hold waits for the first quota that is short, so the narrowest come first.
 const QUOTAS = { outputTpm: 'output_tpm', inputTpm: 'input_tpm', tpm: 'tpm', rpm: 'rpm' } as const;
@@ -193,25 +195,6 @@ function noResources(): Resources {
   return { quotas: [], pools: [], budgets: [] };
 }
 
-/** Returns the stored limits by model. Those of all models are under ''. */
-function parseStored(meter: string, names: StoredLimits['names']): Map<string, Resources> {
-  const found = new Map<string, Resources>();
-  const of = (model: string): Resources => found.getOrInsertComputed(model, noResources);
-  const modelOf = (name: string, suffix: string): string => name.slice(meter.length + 1, -suffix.length);
-  for (const name of names.budgets) of(name.slice(meter.length + 1)).budgets.push({ name, settings: {} });
-  const ending = (all: string[], suffix: string): string[] =>
-    all.filter((name) => name.endsWith(suffix) && name !== meter);
-  for (const name of ending(names.permits, ':concurrency'))
-    of(modelOf(name, ':concurrency')).pools.push({ name, settings: {} });
-  for (const option of QUOTA_ORDER) {
-    const suffix = `:${QUOTAS[option]}`;
-    for (const name of ending(names.allowances, suffix)) {
-      of(modelOf(name, suffix)).quotas.push({ option, name, settings: {}, pauses: ALL_PAUSES });
-    }
-  }
-  return found;
-}
-
 /** Returns the declared resources, with the stored ones that neither they nor the call's `others` have. */
 function withStored(declared: Resources, stored: Resources | undefined, others: Resources): Resources {
   if (stored === undefined) return declared;
@@ -223,25 +206,6 @@ function withStored(declared: Resources, stored: Resources | undefined, others: 
     pools: [...declared.pools, ...omitted(stored.pools, declared.pools)],
     budgets: [...declared.budgets, ...omitted(stored.budgets, declared.budgets, others.budgets)],
   };
-}
-
-/** Returns the units that a call with these tokens takes from a quota. */
-export function unitsOf({ option }: Pick<Quota, 'option'>, { inputTokens, outputTokens }: TokenEstimate): number {
-  return { rpm: 1, tpm: inputTokens + outputTokens, inputTpm: inputTokens, outputTpm: outputTokens }[option];
-}
-
-function parseBudgets(space: Space, budgets: Readonly<Record<string, Amount | MeterBudget>>): Named<'budgets'>[] {
-  if (!isPlainObject(budgets)) {
-    throw new ConfigError(`budgets: must be an object that maps each name to a budget, not ${show(budgets)}`);
-  }
-  return Object.entries(budgets).map(([name, value]) => {
-    const what = `budgets[${show(checkName(name, 'budgets'))}]`;
-    const options =
-      typeof value === 'object' ? checkOptions(value, ['limit', 'per', 'by', 'warnAt'], what) : { limit: value };
-    const isEmpty = typeof value === 'object' && value.limit === undefined;
-    const limit = isEmpty ? undefined : wholeCents(options.limit!, `${what}: limit`);
-    return { name, settings: parseBudget(space, { ...options, limit }, what) };
-  });
 }
 
 /** Returns the budgets of one call, if one hold can take them all. */
@@ -261,42 +225,9 @@ function checkBudgets(budgets: Named<'budgets'>[]): Named<'budgets'>[] {
   return budgets;
 }
 
-/** `where` precedes the name of an option in error messages. */
-function parse(space: Space, prefix: string, limits: MeterLimits, where: string): Resources {
-  const resources = noResources();
-  for (const option of QUOTA_ORDER) {
-    if (limits[option] === undefined) continue;
-    const units = checkCount(limits[option], where + option);
-    resources.quotas.push(quota(option, resourceName(prefix, QUOTAS[option]), units, 60));
-  }
-  const { concurrency, budget } = limits;
-  if (concurrency !== undefined) {
-    const units = checkCount(concurrency, `${where}concurrency`);
-    resources.pools.push({ name: resourceName(prefix, 'concurrency'), settings: { units } });
-  }
-  if (budget !== undefined) {
-    const settings = budgetFields(space, { limit: wholeCents(budget, `${where}budget`) });
-    resources.budgets.push({ name: checkName(prefix, 'Meter'), settings });
-  }
-  return resources;
-}
-
-/** Returns the budget as a decimal string. Throws `ConfigError` instead of rounding it. */
-function wholeCents(budget: Amount, what: string): string {
-  if (isPlainObject(budget)) throw new ConfigError(`${what}: must be an amount; pass other settings in budgets`);
-  try {
-    const amount = parseAmount(budget, what);
-    if (amount > 0n && amount % minorUnit(2) === 0n) return formatAmount(amount);
-  } catch (error) {
-    if (!(error instanceof ConfigError)) throw error;
-  }
-  throw new ConfigError(
-    `${what}: must be at least 0.01 dollars, in whole cents, such as 50 or '0.25', not ${show(budget)}`,
-  );
-}
-
-function quota(option: Quota['option'], name: string, unitsLimit: number, windowSeconds: number): Quota {
-  return { option, name, settings: { unitsLimit, windowSeconds, mode: 'TOKEN_BUCKET' }, pauses: ALL_PAUSES };
+/** Returns the units that a call with these tokens takes from a quota. */
+export function unitsOf({ option }: Pick<Quota, 'option'>, { inputTokens, outputTokens }: TokenEstimate): number {
+  return { rpm: 1, tpm: inputTokens + outputTokens, inputTpm: inputTokens, outputTpm: outputTokens }[option];
 }
 
 /** Returns a quota that never runs short, and only carries cooldowns. */
@@ -318,6 +249,113 @@ function canDeclare(space: Space, { name, settings }: Quota, signal: AbortSignal
   return space.cached(['pauses', name], tryOnce, signal);
 }
 
+// ------------------------------------------------------------------ the meter's options
+
+/** `where` precedes the name of an option in error messages. */
+function parse(space: Space, prefix: string, limits: MeterLimits, where: string): Resources {
+  const resources = noResources();
+  for (const option of QUOTA_ORDER) {
+    if (limits[option] === undefined) continue;
+    const units = checkCount(limits[option], where + option);
+    resources.quotas.push(quota(option, resourceName(prefix, QUOTAS[option]), units, 60));
+  }
+  const { concurrency, budget } = limits;
+  if (concurrency !== undefined) {
+    const units = checkCount(concurrency, `${where}concurrency`);
+    resources.pools.push({ name: resourceName(prefix, 'concurrency'), settings: { units } });
+  }
+  if (budget !== undefined) {
+    const settings = budgetFields(space, { limit: wholeCents(budget, `${where}budget`) });
+    resources.budgets.push({ name: checkName(prefix, 'Meter'), settings });
+  }
+  return resources;
+}
+
+function parseBudgets(space: Space, budgets: Readonly<Record<string, Amount | MeterBudget>>): Named<'budgets'>[] {
+  if (!isPlainObject(budgets)) {
+    throw new ConfigError(`budgets: must be an object that maps each name to a budget, not ${show(budgets)}`);
+  }
+  return Object.entries(budgets).map(([name, value]) => {
+    const what = `budgets[${show(checkName(name, 'budgets'))}]`;
+    const options =
+      typeof value === 'object' ? checkOptions(value, ['limit', 'per', 'by', 'warnAt'], what) : { limit: value };
+    const isEmpty = typeof value === 'object' && value.limit === undefined;
+    const limit = isEmpty ? undefined : wholeCents(options.limit!, `${what}: limit`);
+    return { name, settings: parseBudget(space, { ...options, limit }, what) };
+  });
+}
+
+/** Returns the budget as a decimal string. Throws `ConfigError` instead of rounding it. */
+function wholeCents(budget: Amount, what: string): string {
+  if (isPlainObject(budget)) throw new ConfigError(`${what}: must be an amount; pass other settings in budgets`);
+  try {
+    const amount = parseAmount(budget, what);
+    if (amount > 0n && amount % minorUnit(2) === 0n) return formatAmount(amount);
+  } catch (error) {
+    if (!(error instanceof ConfigError)) throw error;
+  }
+  throw new ConfigError(
+    `${what}: must be at least 0.01 dollars, in whole cents, such as 50 or '0.25', not ${show(budget)}`,
+  );
+}
+
+function quota(option: Quota['option'], name: string, unitsLimit: number, windowSeconds: number): Quota {
+  return { option, name, settings: { unitsLimit, windowSeconds, mode: 'TOKEN_BUCKET' }, pauses: ALL_PAUSES };
+}
+
 function resourceName(prefix: string, suffix: string): string {
   return checkName(`${prefix}:${suffix}`, `Meter: its name followed by ':${suffix}'`);
+}
+
+// ------------------------------------------------------------------ stored limits
+
+class StoredLimits {
+  readonly readAt = now();
+
+  constructor(readonly names: Wire<'LimitNames'>) {}
+}
+
+/**
+ * Returns a recent list of the limits under a meter's name, which the meter applies even if it omits them.
+ *
+ * Only meters that declare the same limits share a list, because one that was read for another meter may be older than
+ * the limits which that meter has created.
+ */
+async function readStored(
+  space: Space,
+  name: string,
+  declared: readonly string[],
+  signal: AbortSignal | undefined,
+): Promise<StoredLimits> {
+  const read = async (): Promise<StoredLimits> =>
+    new StoredLimits(await space.call('GET /limits', { query: { name } }));
+  const key = ['stored limits', name, declared];
+  const stored = await space.cached(key, read, signal);
+  if (now() - stored.readAt < timings.storedLimitsMs) return stored;
+  space.connection.cache.discard((value) => value === stored);
+  return space.cached(key, read, signal);
+}
+
+/** Makes the next calls read their lists again, because a limit may have been deleted. */
+export function forgetStored(space: Space): void {
+  space.connection.cache.discard((value) => value instanceof StoredLimits);
+}
+
+/** Returns the stored limits by model. Those of all models are under ''. */
+function parseStored(meter: string, names: StoredLimits['names']): Map<string, Resources> {
+  const found = new Map<string, Resources>();
+  const of = (model: string): Resources => found.getOrInsertComputed(model, noResources);
+  const modelOf = (name: string, suffix: string): string => name.slice(meter.length + 1, -suffix.length);
+  for (const name of names.budgets) of(name.slice(meter.length + 1)).budgets.push({ name, settings: {} });
+  const ending = (all: string[], suffix: string): string[] =>
+    all.filter((name) => name.endsWith(suffix) && name !== meter);
+  for (const name of ending(names.permits, ':concurrency'))
+    of(modelOf(name, ':concurrency')).pools.push({ name, settings: {} });
+  for (const option of QUOTA_ORDER) {
+    const suffix = `:${QUOTAS[option]}`;
+    for (const name of ending(names.allowances, suffix)) {
+      of(modelOf(name, suffix)).quotas.push({ option, name, settings: {}, pauses: ALL_PAUSES });
+    }
+  }
+  return found;
 }

@@ -6,8 +6,7 @@ import { formatAmount } from '../../core/runtime/money.js';
 import type { Fields } from '../../durable/history/store.js';
 import type { Hold, Settlement } from '../../limits/holds.js';
 import type { Estimator, TokenEstimate } from '../estimates.js';
-import type { Price, Quote } from '../prices.js';
-import { remedyFor } from '../pricing/guesses.js';
+import { type Price, type Quote, remedyFor } from '../prices.js';
 import {
   type Billed,
   countedInput,

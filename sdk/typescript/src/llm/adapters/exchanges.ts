@@ -1,4 +1,9 @@
-/** Wraps `fetch`, so that each request of a provider's client is metered. */
+/**
+ * The life of one HTTP call through a meter.
+ *
+ * `meteredFetch` gives each POST an `Exchange`. In a durable job, that first looks for the response in the history.
+ * Otherwise it waits for a ticket or is refused, sends the request, and leaves the settlement to the response's body.
+ */
 
 import { unescape } from 'node:querystring';
 import { checkCount } from '../../config/arguments.js';
@@ -19,14 +24,14 @@ import { at, isSet, type Json, objectAt, parse } from '../formats/fields.js';
 import { isMediaPath, type MediaRequest, readRequest } from '../formats/media.js';
 import { exhaustedSeconds, rateLimited } from '../formats/rate-limits.js';
 import { currentSender, sendingFor } from '../nesting.js';
-import { isPaidPost } from '../paid.js';
-import { remedyFor } from '../pricing/guesses.js';
+import { remedyFor } from '../prices.js';
 import { readerFor } from '../readers.js';
-import { NotConnected, refuse, unsent, wasNotSent } from '../refusals.js';
+import { finalRefusal, NotConnected, refuse, unsent, wasNotSent } from '../refusals.js';
 import {
   apiOf,
   deploymentOf,
   effectOf,
+  isPaidPost,
   isSigned,
   lacksStreamUsage,
   measure,
@@ -39,11 +44,9 @@ import { correct, label, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
 import { copyOf } from './fetch-arguments.js';
 import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
-import { type MissedSettings, refuses, reportMissed } from './missed.js';
 import { embedInStep, isStepEmbedding } from './recording/embeddings.js';
-import { secretsOf } from './recording/recorded-form.js';
+import { EarlierRequests, identify, secretsOf } from './recording/recorded-form.js';
 import { type ModelRequest, RecordedCall, type Recorder } from './recording/replay.js';
-import { EarlierRequests, identify } from './recording/request-identity.js';
 
 // The `timeout` of a provider's client includes the wait, so the wait takes at most half of it by default.
 const CLIENT_TIMEOUT_SECONDS = 600;
@@ -53,8 +56,14 @@ const SIGNED_TIMEOUT_MS = 240_000; // AWS rejects a signature after five minutes
 const NOT_CONNECTED =
   /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|^UNABLE_TO_VERIFY/;
 
-export interface FetchSettings extends MissedSettings {
+const earlierRequests = new WeakMap<Routine['execution'], EarlierRequests>();
+
+export interface FetchSettings {
   send: typeof fetch | undefined;
+  /** The option of `Meter`. */
+  unmetered: 'warn' | 'error' | undefined;
+  /** The option of `instrument`. */
+  strict?: boolean | undefined;
   /** Whether the requests come from the hook of `instrument`. */
   isInstrumented?: boolean;
   /** Whether the requests go to one of the further servers, whose calls some histories lack. */
@@ -103,43 +112,6 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
     }
   };
 }
-
-function forward(accountant: Accountant, settings: FetchSettings, input: Input, init?: RequestInit): Promise<Response> {
-  const send = settings.send ?? fetch;
-  return sendingFor({ accountant, isInstrumented: settings.isInstrumented ?? false }, () => send(input, init));
-}
-
-function noteUnrecorded(accountant: Accountant, method: string, path: string, alternative?: string): void {
-  const effect = effectOf(method, path);
-  if (effect !== undefined) accountant.warnIfUnrecorded(effect, alternative);
-}
-
-/** Returns the response. If it is a background response, the usage in its body corrects the charge. */
-function watchRetrieval(
-  accountant: Accountant,
-  method: string,
-  url: string,
-  response: Response,
-  signal: AbortSignal | undefined,
-): Response {
-  const retrieval = retrievalOf(method, url);
-  if (retrieval === undefined || !response.ok || response.body === null) return response;
-  const streams = /[?&]stream=true\b/.test(url);
-  const reader = readerFor(retrieval.api, response.headers.get('content-type') ?? '', streams, false);
-  let charging: Promise<void> | undefined;
-  const settle = async (): Promise<void> => {
-    const { outcome } = reader;
-    // An error without usage does not show that the call was free: the provider may have worked for a long time.
-    if (outcome.kind === 'billed' && outcome !== REJECTED) await (charging ??= correct(accountant, retrieval, outcome));
-  };
-  return withBody(response, observeBody(response.body, reader, settle, signal));
-}
-
-function signalOf(init: RequestInit | undefined, request: Request | undefined): AbortSignal | undefined {
-  return (init?.signal === undefined ? request?.signal : init.signal) ?? undefined;
-}
-
-const earlierRequests = new WeakMap<Routine['execution'], EarlierRequests>();
 
 /** A call that may start. */
 interface Admitted {
@@ -231,11 +203,6 @@ class Exchange {
     return new Response(new ReadableStream(), { headers });
   }
 
-  async #readContent(): Promise<string> {
-    this.#content ??= await readBody(this.init?.body ?? this.request?.body);
-    return this.#content.toString();
-  }
-
   async run(): Promise<Response> {
     let admitted: Admitted | undefined;
     try {
@@ -266,23 +233,12 @@ class Exchange {
     }
   }
 
-  /** If the meter's change has caused this response, reports that, and returns whether to send the original request. */
-  async #mustUndoChange(response: Response): Promise<boolean> {
-    if (![400, 422].includes(response.status) || wasNotSent(response)) return false;
-    if (!rejectsStreamUsage(await textOf(response))) return false;
-    const isRefused = this.settings.unmetered === 'error';
-    const outcome = isRefused ? "fails under unmetered: 'error'" : 'is sent again without it';
-    this.accountant.warnOnce(
-      `${this.#url.host} rejects \`stream_options\`, which the meter adds to learn a stream's usage, so each such ` +
-        `stream ${outcome}. To send only the original request, pass streamUsage: false.`,
-    );
-    return !isRefused;
-  }
-
   /** Waits until the call may start. Returns `undefined` for a request that is not metered. */
   async #admit(): Promise<Admitted | undefined> {
     const { accountant, settings } = this;
-    const [url, path, headers] = [this.#url, this.#path, this.#headers];
+    const url = this.#url;
+    const path = this.#path;
+    const headers = this.#headers;
     const content = await this.#readContent();
     const api = (this.#api = apiOf(path, content));
     if (api === undefined) return this.#admitPaid();
@@ -323,6 +279,11 @@ class Exchange {
     const ticket = await accountant.admit(demand, { timeoutMs, signal: this.#signal });
     const known = media.isExact ? ({ kind: 'billed', usage: { counts: ceiling } } as const) : undefined;
     return { api, ticket, streams: String(fields.stream) === 'true', known };
+  }
+
+  async #readContent(): Promise<string> {
+    this.#content ??= await readBody(this.init?.body ?? this.request?.body);
+    return this.#content.toString();
   }
 
   async #readMedia(): Promise<MediaRequest | undefined> {
@@ -386,6 +347,19 @@ class Exchange {
     }
   }
 
+  /** If the meter's change has caused this response, reports that, and returns whether to send the original request. */
+  async #mustUndoChange(response: Response): Promise<boolean> {
+    if (![400, 422].includes(response.status) || wasNotSent(response)) return false;
+    if (!rejectsStreamUsage(await textOf(response))) return false;
+    const isRefused = this.settings.unmetered === 'error';
+    const outcome = isRefused ? "fails under unmetered: 'error'" : 'is sent again without it';
+    this.accountant.warnOnce(
+      `${this.#url.host} rejects \`stream_options\`, which the meter adds to learn a stream's usage, so each such ` +
+        `stream ${outcome}. To send only the original request, pass streamUsage: false.`,
+    );
+    return !isRefused;
+  }
+
   /** Returns the response with a body that settles the call when it ends. */
   async #observe(response: Response, { api, ticket, streams, changed, known }: Admitted): Promise<Response> {
     ticket.pauseFor(exhaustedSeconds(response.headers) ?? 0);
@@ -408,6 +382,41 @@ class Exchange {
     };
     return withBody(response, observeBody(response.body, reader, settle, this.#signal, labelHold));
   }
+}
+
+function forward(accountant: Accountant, settings: FetchSettings, input: Input, init?: RequestInit): Promise<Response> {
+  const send = settings.send ?? fetch;
+  return sendingFor({ accountant, isInstrumented: settings.isInstrumented ?? false }, () => send(input, init));
+}
+
+function signalOf(init: RequestInit | undefined, request: Request | undefined): AbortSignal | undefined {
+  return (init?.signal === undefined ? request?.signal : init.signal) ?? undefined;
+}
+
+function noteUnrecorded(accountant: Accountant, method: string, path: string, alternative?: string): void {
+  const effect = effectOf(method, path);
+  if (effect !== undefined) accountant.warnIfUnrecorded(effect, alternative);
+}
+
+/** Returns the response. If it is a background response, the usage in its body corrects the charge. */
+function watchRetrieval(
+  accountant: Accountant,
+  method: string,
+  url: string,
+  response: Response,
+  signal: AbortSignal | undefined,
+): Response {
+  const retrieval = retrievalOf(method, url);
+  if (retrieval === undefined || !response.ok || response.body === null) return response;
+  const streams = /[?&]stream=true\b/.test(url);
+  const reader = readerFor(retrieval.api, response.headers.get('content-type') ?? '', streams, false);
+  let charging: Promise<void> | undefined;
+  const settle = async (): Promise<void> => {
+    const { outcome } = reader;
+    // An error without usage does not show that the call was free: the provider may have worked for a long time.
+    if (outcome.kind === 'billed' && outcome !== REJECTED) await (charging ??= correct(accountant, retrieval, outcome));
+  };
+  return withBody(response, observeBody(response.body, reader, settle, signal));
 }
 
 /** Returns the demand of a request to a whole URL. */
@@ -457,4 +466,38 @@ function neverConnected(cause: unknown): boolean {
   const { errors, syscall, code } = objectAt(cause);
   if (Array.isArray(errors)) return errors.every(neverConnected); // one for each address
   return syscall === 'connect' || syscall === 'getaddrinfo' || (typeof code === 'string' && NOT_CONNECTED.test(code));
+}
+
+// ------------------------------------------------------------------ requests that cannot be charged
+
+type MissedSettings = Pick<FetchSettings, 'unmetered' | 'strict'>;
+
+/** Why a model call is not charged, and what to do about it. */
+export interface Why {
+  cause: string;
+  remedy: string;
+}
+
+/** Returns whether to refuse one. `evadesBudget` is whether it is known to be paid, and there is a budget. */
+function refuses({ unmetered, strict }: MissedSettings, evadesBudget: boolean): boolean {
+  // A job finishes by the rules under which it began.
+  const isExempt = routines.getStore()?.execution.store.origin.hasUnchargedCalls;
+  return strict ?? (evadesBudget && unmetered !== 'warn' && !isExempt);
+}
+
+/** Warns of a model call that the meter cannot charge. If it refuses the call, also throws and fails the job. */
+export function reportMissed(
+  accountant: Accountant,
+  settings: MissedSettings,
+  server: string,
+  { cause, remedy }: Why,
+  evadesBudget: boolean,
+): void {
+  idleMeters.clear();
+  const isRefused = refuses(settings, evadesBudget);
+  const refused = settings.strict ? 'are refused under strict: true' : 'would bypass its limits and are refused';
+  const outcome = isRefused ? refused : 'are neither limited nor charged';
+  const message = `the model calls to ${server} ${outcome}, because ${cause}. ${remedy}.`;
+  accountant.warnOnce(message); // a client may hide the error
+  if (isRefused) throw finalRefusal(`${accountant.label}: ${message}`);
 }

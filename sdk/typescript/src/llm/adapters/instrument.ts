@@ -16,14 +16,20 @@ import { ConfigError } from '../../errors.js';
 import { hasJobOrRun } from '../../runs/run.js';
 import type { Accountant } from '../accounts/accounting.js';
 import { currentSender } from '../nesting.js';
-import { isModelSocket, isPaidHost, isPaidPost } from '../paid.js';
 import { refuse } from '../refusals.js';
-import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from '../requests.js';
+import {
+  apiOf,
+  isForeignCall,
+  isModelCall,
+  isModelPath,
+  isModelSocket,
+  isPaidHost,
+  isPaidPost,
+  mayCallModel,
+} from '../requests.js';
 import { checkUrl, Coverage, endpoints, furtherPathsOn } from '../servers.js';
-import { copies, type Copy } from './copies.js';
-import { type FetchSettings, meteredFetch } from './exchanges.js';
+import { type FetchSettings, meteredFetch, reportMissed, type Why } from './exchanges.js';
 import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
-import { reportMissed, type Why } from './missed.js';
 import { patchFetch, patchHttpClients, restoreFetch } from './patches.js';
 
 const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
@@ -56,6 +62,20 @@ interface Outgoing {
   upgrade: string | null;
   body: Partial<AsyncIterable<Uint8Array>> | null;
 }
+
+/**
+ * One copy of the SDK in this process. Several can instrument with one meter's name, and still charge each call once.
+ *
+ * Next.js evaluates the SDK and the program's modules once for `instrumentation.ts`, and again for the routes. Each copy
+ * then hooks `fetch`, but only the one that runs a job can see that job. Other releases use this too, so keep its form.
+ */
+interface Copy {
+  /** Returns whether it instruments with a meter of this label, and has the caller's job or run. */
+  ownsCall(label: string): boolean;
+  route(inner: typeof fetch, ...args: FetchArguments): Promise<Response>;
+}
+
+const copies = ((globalThis as Record<symbol, unknown>)[Symbol.for('runstate.hooks')] ??= new Set()) as Set<Copy>;
 
 /** The URL that the hook has inspected, and that the diagnostics channel is about to show. */
 const inspected = callStorage<string>();

@@ -1,16 +1,17 @@
 /**
- * Summarizes a response as its text and its tool calls, so that the readers of a history need to know no API format.
+ * Finds what people read in a call, so that histories and streams need to know no API format.
  *
- * Each reader takes a whole response or one event of a stream, and accepts any JSON. Reasoning and media are left out.
+ * That is the text, the tool calls and the reasoning of a response, and the results of tools in a request. Media are left
+ * out. Each reader takes a whole response or one event of a stream, and accepts any JSON.
  */
 
+import { tryJson } from '../../core/runtime/json.js';
 import { shorten, type StoredSummary } from '../../durable/history/content.js';
-import type { StreamedCall } from '../../streams/call-parts.js';
+import type { StreamedCall, ToolResult } from '../../streams/call-parts.js';
 import type { Part } from '../../streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
 import { at, countAt, isObject, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
-import { asText } from './tool-results.js';
 
 const TEXT_CHARACTERS = 4000;
 const ARGUMENT_CHARACTERS = 2000;
@@ -18,6 +19,7 @@ const NAME_CHARACTERS = 256;
 const CALLS_MAX = 32;
 // The types of the calls whose results the program returns. The provider runs those of any other type.
 const PROGRAM_CALLS = /^(tool_use|(function|custom_tool|computer|shell|local_shell|apply_patch)_call)$/;
+const SEPARATOR = '\n\n';
 
 interface Call {
   name: string;
@@ -29,7 +31,7 @@ interface Call {
   streamed?: string;
 }
 
-/** Collects what one response says. `part` gets the text of its first choice as that arrives. */
+/** Collects the text and the tool calls of one response. `part` gets the text of its first choice as that arrives. */
 export class Summary {
   readonly #api: Api;
   readonly #part: Part | undefined;
@@ -121,6 +123,11 @@ export class Summary {
 
 function argumentsOf({ streamed, given }: Call): string {
   return asText(firstSet(streamed, given) ?? {});
+}
+
+/** Returns a string itself, and any other value as JSON. */
+function asText(value: unknown): string {
+  return typeof value === 'string' ? value : (tryJson(() => value) ?? '…');
 }
 
 function firstSet(...values: unknown[]): unknown {
@@ -239,3 +246,161 @@ const READERS: Partial<Record<Api, (summary: Summary, event: Json) => void>> = {
   interactions: readInteractions,
   converse: readConverse,
 };
+
+// ------------------------------------------------------------------ reasoning
+
+type Found = Iterable<[text: string, isDelta: boolean]>;
+
+/**
+ * Returns what an event adds to the reasoning of its first choice. `isFirst` says that there was none before.
+ *
+ * Its readers yield each text with whether that is a delta, because the last event of some streams repeats all deltas
+ * in whole blocks. Signatures and encrypted blocks are in other fields.
+ */
+export function reasoningIn(api: Api, event: Json, isFirst: boolean): string {
+  const found = [...(REASONING_READERS[api]?.(event) ?? [])].filter(([text]) => text !== '');
+  const deltas = found.map(([text, isDelta]) => (isDelta ? text : '')).join('');
+  return deltas || (isFirst ? found.map(([text]) => text).join(SEPARATOR) : '');
+}
+
+function firstOf(...lists: Json[][]): Json[] {
+  return lists.find((list) => list.length > 0) ?? [];
+}
+
+function* chatReasoning(event: Json): Found {
+  for (const choice of objectsAt(event, 'choices').filter((each) => countAt(each, 'index') === 0)) {
+    for (const field of ['delta', 'message']) {
+      const message = objectAt(choice, field);
+      yield [textAt(message, 'reasoning_content') || textAt(message, 'reasoning'), field === 'delta'];
+      for (const block of objectsAt(message, 'content')) {
+        const texts = objectsAt(block, 'thinking').map((part) => textAt(part, 'text')); // Mistral
+        yield [texts.join(''), field === 'delta'];
+      }
+    }
+  }
+}
+
+function* responsesReasoning(event: Json): Found {
+  const kind = textAt(event, 'type');
+  if (kind === 'response.reasoning_summary_text.delta' || kind === 'response.reasoning_text.delta') {
+    yield [textAt(event, 'delta'), true];
+  } else if (kind === 'response.reasoning_summary_part.added' && countAt(event, 'summary_index') > 0) {
+    yield [SEPARATOR, true];
+  } else if (event.object !== 'response.compaction') {
+    const items = firstOf(objectsAt(event, 'output'), objectsAt(event, 'response', 'output'));
+    for (const item of items.filter(({ type }) => type === 'reasoning')) {
+      for (const part of firstOf(objectsAt(item, 'summary'), objectsAt(item, 'content')))
+        yield [textAt(part, 'text'), false];
+    }
+  }
+}
+
+function* messagesReasoning(event: Json): Found {
+  for (const block of firstOf(objectsAt(event, 'content'), objectsAt(event, 'message', 'content'))) {
+    yield [textAt(block, 'thinking'), false];
+  }
+  yield [textAt(event, 'content_block', 'thinking') || textAt(event, 'delta', 'thinking'), true];
+}
+
+function* geminiReasoning(event: Json): Found {
+  for (const candidate of objectsAt(event, 'candidates').filter((each) => countAt(each, 'index') === 0)) {
+    for (const part of objectsAt(candidate, 'content', 'parts')) {
+      if (part.thought) yield [textAt(part, 'text'), true];
+    }
+  }
+}
+
+function* interactionsReasoning(event: Json): Found {
+  const steps = firstOf(objectsAt(event, 'steps'), objectsAt(event, 'outputs'), [objectAt(event, 'step')]);
+  for (const step of steps.filter(({ type }) => type === 'thought')) {
+    for (const part of objectsAt(step, 'summary')) yield [textAt(part, 'text'), 'step' in event];
+  }
+  if (at(event, 'delta', 'type') === 'thought_summary') yield [textAt(event, 'delta', 'content', 'text'), true];
+}
+
+function* converseReasoning(event: Json): Found {
+  for (const block of objectsAt(event, 'output', 'message', 'content')) {
+    yield [textAt(block, 'reasoningContent', 'reasoningText', 'text'), false];
+  }
+  yield [textAt(event, 'delta', 'reasoningContent', 'text'), true];
+}
+
+const REASONING_READERS: Partial<Record<Api, (event: Json) => Found>> = {
+  chat: chatReasoning,
+  responses: responsesReasoning,
+  messages: messagesReasoning,
+  gemini: geminiReasoning,
+  interactions: interactionsReasoning,
+  converse: converseReasoning,
+};
+
+// ------------------------------------------------------------------ the results of tools
+
+type Item = StreamedCall | ToolResult;
+
+/** Returns the results after the last call. Frameworks may shorten earlier ones, which must not change the stream. */
+export function latestResults(body: Json): ToolResult[] {
+  const results: ToolResult[] = [];
+  const calls = new Set<StreamedCall>();
+  for (const item of itemsBackwards(body)) {
+    if (!('call' in item)) calls.add(item);
+    else if (calls.size > 0) break;
+    else results.push(item);
+  }
+  return results.map((result) => withCall(result, calls)).reverse();
+}
+
+/** Completes a result with its call, and removes that from `calls`. Both are visited from the last to the first. */
+function withCall(result: ToolResult, calls: Set<StreamedCall>): ToolResult {
+  const call = [...calls].find(({ id, name }) => id === result.call.id && ['', name].includes(result.call.name));
+  if (call === undefined) return result;
+  calls.delete(call);
+  return { ...result, call };
+}
+
+/** The shapes of the formats do not overlap, so one walk reads them all. */
+function* itemsBackwards(body: Json): Iterable<Item> {
+  const messages = [body.messages, body.contents, listed(body.input)].map((each) => objectsAt(each)).find(isSet) ?? [];
+  for (const message of messages.reverse()) {
+    const blocks = [message.content, message.parts].map((each) => objectsAt(each)).find(isSet) ?? [];
+    yield* [message, ...blocks].flatMap((each) => [...itemsOf(each)]).reverse();
+  }
+}
+
+function* itemsOf(block: Json): Iterable<Item> {
+  const kind = textAt(block, 'type');
+  const response = block.functionResponse ?? block.function_response;
+  if (block.role === 'tool' || block.role === 'function') {
+    yield resultOf(textAt(block, 'tool_call_id'), textAt(block, 'name'), block.content);
+  } else if (kind === 'tool_result') {
+    yield resultOf(textAt(block, 'tool_use_id'), '', block.content, block.is_error === true);
+  } else if (kind.endsWith('_call_output')) {
+    yield resultOf(textAt(block, 'call_id'), '', block.output);
+  } else if (kind === 'function_result') {
+    yield resultOf(textAt(block, 'call_id'), textAt(block, 'name'), block.result, block.is_error === true);
+  } else if (isObject(response)) {
+    yield resultOf(textAt(response, 'id'), textAt(response, 'name'), response.response);
+  } else if (isObject(block.toolResult)) {
+    const { content, status } = block.toolResult;
+    yield resultOf(textAt(block.toolResult, 'toolUseId'), '', content, status === 'error');
+  } else if (kind === 'tool_use' || kind.endsWith('_call')) {
+    yield callOf(textAt(block, 'call_id') || textAt(block, 'id'), block, kind);
+  }
+  for (const call of objectsAt(block, 'tool_calls'))
+    yield callOf(textAt(call, 'id'), objectAt(call.function ?? call.custom));
+  for (const call of objectsAt([block.functionCall, block.function_call, block.toolUse])) {
+    yield callOf(textAt(call, 'id') || textAt(call, 'toolUseId'), call);
+  }
+}
+
+function callOf(id: string, call: Json, kind = ''): StreamedCall {
+  const given = [call.arguments, call.input, call.args].find(isSet) ?? {};
+  return { id, name: textAt(call, 'name') || kind, arguments: asText(given) };
+}
+
+function resultOf(id: string, name: string, content: unknown, isError = false): ToolResult {
+  const textOf = (block: unknown): string =>
+    isSet(at(block, 'json')) ? asText(at(block, 'json')) : textAt(block, 'text');
+  const text = Array.isArray(content) ? content.map(textOf).filter(Boolean).join('\n') : asText(content ?? '');
+  return { call: { id, name, arguments: '' }, text, isError };
+}

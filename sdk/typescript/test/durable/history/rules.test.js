@@ -2,9 +2,13 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { replayedHeaders, secretsOf } from '../../../dist/llm/adapters/recording/recorded-form.js';
-import { EarlierRequests, identify } from '../../../dist/llm/adapters/recording/request-identity.js';
-import { withoutStaleThinking } from '../../../dist/llm/adapters/recording/thinking.js';
+import {
+  EarlierRequests,
+  identify,
+  replayedHeaders,
+  secretsOf,
+} from '../../../dist/llm/adapters/recording/recorded-form.js';
+import { withoutStaleThinking } from '../../../dist/llm/adapters/recording/replay.js';
 import * as exceptions from '../../../dist/durable/history/exceptions.js';
 import { backOff } from '../../../dist/durable/state/identity.js';
 import { History, Replay } from '../../../dist/durable/history/rules.js';

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter, receive, step } from 'runstate-cluster-sdk';
 import { hashArguments } from '../../../dist/core/identity/keys.js';
-import { identify } from '../../../dist/llm/adapters/recording/request-identity.js';
+import { identify } from '../../../dist/llm/adapters/recording/recorded-form.js';
 import { Replay } from '../../../dist/durable/history/rules.js';
 import { cases } from '../../support/fixtures.js';
 import { HANG_SECONDS } from '../../support/server.js';

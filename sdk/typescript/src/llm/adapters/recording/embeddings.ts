@@ -6,8 +6,7 @@ import { HANDLER } from '../../../durable/history/rules.js';
 import { keepingBusy, outsideHistory, type Routine } from '../../../durable/state/routines.js';
 import type { Api } from '../../usage.js';
 import { withBody } from '../bodies.js';
-import { recordedHeaders, withAge } from './recorded-form.js';
-import type { Identity } from './request-identity.js';
+import { type Identity, recordedHeaders, withAge } from './recorded-form.js';
 
 /** Returns whether a call is for embeddings in a step, unless the history has it as a model call, as those of SDK 0.2.0 do. */
 export function isStepEmbedding({ number, replay }: Routine, api: Api, { request }: Identity): boolean {

@@ -10,6 +10,7 @@
 
 import { refusalOf } from '../../../codes.js';
 import { now } from '../../../core/runtime/clock.js';
+import { parse, toJson } from '../../../core/runtime/json.js';
 import { redact } from '../../../core/runtime/log.js';
 import { LinkedController, onAbort } from '../../../core/runtime/signals.js';
 import { regions } from '../../../core/work/regions.js';
@@ -18,29 +19,32 @@ import { live } from '../../../durable/engine/gate.js';
 import { play } from '../../../durable/engine/turns.js';
 import type { StoredSummary } from '../../../durable/history/content.js';
 import { describe, type Description, rebuild } from '../../../durable/history/exceptions.js';
-import type { Body, RequestMatch } from '../../../durable/history/rules.js';
+import type { Body, HistoryRecord, RequestMatch } from '../../../durable/history/rules.js';
 import { Phase } from '../../../durable/state/attempt-end.js';
 import { Restart } from '../../../durable/state/restarts.js';
 import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../../../durable/state/routines.js';
 import { endsAttempt } from '../../../durable/tries.js';
 import { explainTools } from '../../../durable/warnings/tools.js';
-import { LeaseLostError, type RunstateError, StoppedError } from '../../../errors.js';
+import { LeaseLostError, NonRetryableError, type RunstateError, StoppedError } from '../../../errors.js';
 import { unstreamed } from '../../../streams/choices.js';
 import type { Ticket } from '../../accounts/settlements.js';
-import { exactObject, type Json, textAt } from '../../formats/fields.js';
+import { contextTokens, rememberContext } from '../../estimates.js';
+import { countNumbers } from '../../formats/embeddings.js';
+import { exactObject, type Json, objectAt, sum, textAt } from '../../formats/fields.js';
 import { Summary } from '../../formats/summaries.js';
-import type { Reader } from '../../readers.js';
+import { type Reader, readerFor } from '../../readers.js';
 import { refuse } from '../../refusals.js';
 import { isSigned } from '../../requests.js';
-import type { Api } from '../../usage.js';
+import { type Api, totalCounts } from '../../usage.js';
 import { withBody } from '../bodies.js';
-import { recallContext } from './recalled-context.js';
-import { recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
-import type { Identity } from './request-identity.js';
-import { Room } from './room.js';
+import { type Identity, recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
 import { StreamedCall } from './streamed-call.js';
-import { type Changes, withoutStaleThinking } from './thinking.js';
 
+const RESPONSE_BYTES_MIN = 256 << 10; // about 100,000 tokens, or 10,000 streamed ones
+const BYTES_PER_NUMBER = 14; // in a history, which compresses its 17 digits
+const BYTES_PER_BASE64_NUMBER = 6;
+const THINKING_BETA = 'thinking-binding-controls-2026-08-01';
+const STALE_THINKING = 'bound to a different conversation';
 const CLOSED =
   'the handler closed this stream before its end, so a replay cannot read any further. If it closes streams for a ' +
   'reason that can change, such as a Stop button, read them inside a step';
@@ -68,32 +72,9 @@ export interface ModelRequest {
   send(signal: AbortSignal, recorder: Recorder, changes?: Changes): Promise<Response>;
 }
 
-function warnOfDate({ execution: { job } }: Routine, date: string): void {
-  job.space.session.warnOnce(
-    `job ${job.taskId} has today's date, '${date}', in a user message. If that comes from the clock, the job cannot ` +
-      'resume on another day. Take the date from `jobStartedAt()`. If a library writes that message, see ' +
-      '"Whole applications" in the manual.',
-    `date ${job.delivery.mailboxId}`,
-  );
-}
-
-function warnOfTools({ execution: { job } }: Routine, names: readonly string[]): void {
-  const topic = `tools ${job.delivery.mailboxId} ${names.join()}`;
-  job.space.session.warnOnce(`job ${job.taskId}: ${explainTools(names)}`, topic);
-}
-
-/** Returns a body whose first `size` bytes come at once, and the rest after `turn`. After an interrupt, it never ends. */
-function inTwoParts(content: Buffer, size: number, turn: Promise<void>): ReadableStream<Uint8Array> {
-  return new ReadableStream({
-    start(controller) {
-      if (size > 0) controller.enqueue(content.subarray(0, size)); // a live response has no empty chunk
-      const end = (): void => {
-        if (size < content.length) controller.enqueue(content.subarray(size));
-        controller.close();
-      };
-      turn.then(end).catch(() => {}); // `end` throws if the caller has closed the body
-    },
-  });
+export interface Changes {
+  headers: Headers;
+  body: string;
 }
 
 /** One model call of a durable job. */
@@ -399,4 +380,147 @@ export class RecordedCall implements Recorder, OpenStream {
     this.#room.note(record);
     return body;
   }
+}
+
+function warnOfDate({ execution: { job } }: Routine, date: string): void {
+  job.space.session.warnOnce(
+    `job ${job.taskId} has today's date, '${date}', in a user message. If that comes from the clock, the job cannot ` +
+      'resume on another day. Take the date from `jobStartedAt()`. If a library writes that message, see ' +
+      '"Whole applications" in the manual.',
+    `date ${job.delivery.mailboxId}`,
+  );
+}
+
+function warnOfTools({ execution: { job } }: Routine, names: readonly string[]): void {
+  const topic = `tools ${job.delivery.mailboxId} ${names.join()}`;
+  job.space.session.warnOnce(`job ${job.taskId}: ${explainTools(names)}`, topic);
+}
+
+/** Returns a body whose first `size` bytes come at once, and the rest after `turn`. After an interrupt, it never ends. */
+function inTwoParts(content: Buffer, size: number, turn: Promise<void>): ReadableStream<Uint8Array> {
+  return new ReadableStream({
+    start(controller) {
+      if (size > 0) controller.enqueue(content.subarray(0, size)); // a live response has no empty chunk
+      const end = (): void => {
+        if (size < content.length) controller.enqueue(content.subarray(size));
+        controller.close();
+      };
+      turn.then(end).catch(() => {}); // `end` throws if the caller has closed the body
+    },
+  });
+}
+
+/**
+ * Finds the size of the response that a request continues, if only the history has that response.
+ *
+ * A replay does not read the sizes, because a job continues few of its responses.
+ */
+function recallContext(routine: Routine, api: Api, body: Json): void {
+  const reference =
+    textAt(body, 'previous_response_id') ||
+    textAt(body, 'previous_interaction_id') ||
+    textAt(body, 'thread', 'previous_message_id');
+  if (!reference || contextTokens(reference) !== undefined) return;
+  for (const record of routine.execution.store.history.recordsIn(routine.number)) {
+    const content = textAt(record.body, 'content');
+    if (record.kind !== 'model' || !content.includes(reference)) continue;
+    const reader = readerFor(api, '', !content.trimStart().startsWith('{'), false);
+    reader.feed(Buffer.from(content, 'latin1'));
+    reader.finish();
+    const { outcome } = reader;
+    if (outcome.kind === 'billed' && outcome.usage.reference === reference) {
+      return rememberContext(reference, totalCounts(outcome.usage));
+    }
+  }
+}
+
+/**
+ * Returns what to send after a 400 with this text, or `undefined` if `drop_block` is no remedy.
+ *
+ * Claude binds a thinking block to the instructions and tools that produced it, and rejects it once they have changed.
+ * A replay returns such blocks to a handler whose prompt may have another date. Anthropic's remedy is to send the
+ * request again with `drop_block`, which drops the blocks that no longer apply. Bedrock is left out, because a
+ * signature covers its requests.
+ */
+export function withoutStaleThinking(
+  request: { url: URL; headers: Headers; content: string },
+  rejection: string,
+): Changes | undefined {
+  if (!rejection.includes(STALE_THINKING) || isSigned(request.headers, request.url)) return undefined;
+  const [body, headers] = [parse(request.content) as Json, new Headers(request.headers)];
+  const thinking: Json = { type: 'adaptive', ...objectAt(body, 'thinking') };
+  if ((thinking.type !== 'adaptive' && thinking.type !== 'enabled') || 'block_binding' in thinking) return undefined;
+  thinking.block_binding = { prefix_mismatch_behavior: 'drop_block' };
+  const betas = headers.get('anthropic-beta')?.match(/[^\s,]+/g) ?? [];
+  headers.set('anthropic-beta', [...new Set([...betas, THINKING_BETA])].join(','));
+  return { headers, body: toJson({ ...body, thinking }) };
+}
+
+// ------------------------------------------------------------------ room in the history
+
+/** The sizes of one attempt's responses. */
+class Sizes {
+  /** By path and model. */
+  readonly largest = new Map<string, number>();
+  /** Of the embeddings in flight, by the promise of their end. */
+  readonly expected = new Map<Promise<void>, number>();
+}
+
+const sizes = new WeakMap<Routine['execution'], Sizes>();
+
+/**
+ * Lets a call be sent only if the history has room for its response, which would otherwise be paid for and lost.
+ *
+ * A request for embeddings shows the size of its response. Any other call is taken to need as much as the largest
+ * response of its model so far, which covers images and audio too.
+ */
+class Room {
+  readonly #routine: Routine;
+  readonly #sizes: Sizes;
+  readonly #key: string;
+  readonly #vectorBytes: number;
+
+  constructor(routine: Routine, api: Api, path: string, body: Json) {
+    this.#routine = routine;
+    this.#sizes = sizes.getOrInsertComputed(routine.execution, () => new Sizes());
+    this.#key = `${path} ${textAt(body, 'model')}`;
+    const bytesPerNumber = body.encoding_format === 'base64' ? BYTES_PER_BASE64_NUMBER : BYTES_PER_NUMBER;
+    this.#vectorBytes = api.endsWith('embeddings') ? countNumbers(body) * bytesPerNumber : 0;
+  }
+
+  /** Notes the size of the response, whether live or replayed. */
+  note({ size }: HistoryRecord): void {
+    this.#sizes.largest.set(this.#key, Math.max(this.#sizes.largest.get(this.#key) ?? 0, size));
+  }
+
+  /** Runs a live call. Interrupts the attempt, and fails the job, if its response may not fit. */
+  async reserve(send: () => Promise<Response>): Promise<Response> {
+    const { store } = this.#routine.execution;
+    const { largest, expected } = this.#sizes;
+    const size = this.#vectorBytes || Math.max(RESPONSE_BYTES_MIN, largest.get(this.#key) ?? 0);
+    while (!store.hasRoom(size + sum([...expected.values()]))) {
+      if (!store.hasRoom(size)) {
+        const need = `the response to a model call can take ${size} more, so that call was not sent`;
+        throw this.#routine.interrupt(this.#vectorBytes ? vectorsError(size) : store.fullError(need));
+      }
+      await [...expected.keys()].at(-1); // its response may be smaller than expected
+    }
+    if (!this.#vectorBytes) return send();
+    const ended = Promise.withResolvers<void>();
+    expected.set(ended.promise, size);
+    try {
+      return await send();
+    } finally {
+      expected.delete(ended.promise);
+      ended.resolve();
+    }
+  }
+}
+
+function vectorsError(size: number): NonRetryableError {
+  return new NonRetryableError(
+    `a request for embeddings was not sent, because its response can take ${size} bytes, which do not fit into the ` +
+      "rest of the job's history of 16 MiB. Move it into a step that stores the vectors and returns their IDs. A " +
+      'history does not keep the embeddings of a step.',
+  );
 }

@@ -6,9 +6,7 @@ import { type Choice, onlyNamedTools, showsTool } from '../../../streams/choices
 import { hashText, type JobStream } from '../../../streams/job-streams.js';
 import type { Part } from '../../../streams/parts.js';
 import type { Json } from '../../formats/fields.js';
-import { reasoningIn } from '../../formats/reasoning.js';
-import { Summary } from '../../formats/summaries.js';
-import { latestResults } from '../../formats/tool-results.js';
+import { latestResults, reasoningIn, Summary } from '../../formats/summaries.js';
 import type { Api } from '../../usage.js';
 
 /**
