@@ -24,6 +24,7 @@ from runstate_statemachine.diagnostics import declined
 from runstate_statemachine.diagnostics.awaited import WaitReader
 from runstate_statemachine.diagnostics.holders import hold_name
 from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS, last_served_ms, ready_since_ms
+from runstate_statemachine.diagnostics.tasks.actions import Actions, actions_of
 from runstate_statemachine.diagnostics.tasks.progress import limiting_waiter
 from runstate_statemachine.diagnostics.waiters import WaiterFilter, blocked_at, needed_money, summarize_resource
 from runstate_statemachine.leasing import wait_queue
@@ -325,7 +326,7 @@ class Explained(Response, frozen=True):
     `position` is 1 for the first in the queue, and 0 if it is not waiting or a build has declined it.
     `reasons` is empty for a waiter that is no longer waiting.
     For a task or message, `holder` is the worker that holds it, or an empty string, and `units` is always 0.
-    `label` is present for a task.
+    `label` is present for a task, and `actions` for a task or message.
     A waiting hold is described by its waiter for the resource that blocks it. `key` is present if that is a key of a
     pool or quota. For a budget, `units` is in minor units, and `amount` is exact and in major units of `currency`.
     `kind` is `hold` only for a hold that is not waiting.
@@ -345,6 +346,7 @@ class Explained(Response, frozen=True):
     key: str | UnsetType = UNSET
     amount: str | UnsetType = UNSET
     currency: str | UnsetType = UNSET
+    actions: Actions | UnsetType = UNSET
 
 
 @query("ops.explain", "GET /ops/explain/{id}", permissions=READ, errors=(NOT_FOUND,))
@@ -431,6 +433,7 @@ def _explain_message(view: View, message: Message) -> Explained:
         position=position,
         reasons=found,
         label=message.display_name if message.task else UNSET,
+        actions=actions_of(view, message),
     )
 
 

@@ -162,3 +162,11 @@ def test_total_of_a_large_family_from_before_the_upgrade_is_partial(upgraded, mo
     monkeypatch.setattr(cost, "READS_MAX", 3 * cost.TASK_READS + 2)
     found = upgraded.driver.ask("tasks.cost", task_id=upgraded.lead)
     assert (found["cost"], found["partial"]) == ("0.0093", True)
+
+
+def test_a_family_has_the_cost_of_each_child_with_its_descendants(jobs):
+    lead = jobs.start("lead")
+    child = jobs.start("child", parent_id=lead)
+    for task in (lead, child, jobs.start("nested", parent_id=child)):
+        jobs.pay(task, "0.0004")
+    assert [one["cost"] for one in jobs.driver.ask("tasks.family", task_id=lead)["children"]] == ["0.0008"]

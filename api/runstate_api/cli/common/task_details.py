@@ -26,6 +26,7 @@ OUTCOMES = {
     "task.failed": "failed",
     "task.lapsed": "lease expired",
     "task.postponed": "postponed",
+    "task.declined": "declined",
     "task.succeeded": "succeeded",
     "task.cancelled": "cancelled",
     "task.expired": "deadline passed",
@@ -36,8 +37,10 @@ def fetch_attempts(space: SpaceReader, task: Row) -> list[Row]:
     """Return the deliveries that the retained events describe, oldest first.
 
     A postponed delivery uses no attempt, so the next one has the same number. Of an attempt's postponed deliveries,
-    only the last is returned, with their count in `postponements`.
+    only the last is returned, with their count in `postponements`. After a build has declined the job, the numbers
+    begin at 1 again.
     """
+    earlier: list[Row] = []
     attempts: dict[int, Row] = {}
     postponed: dict[int, Row] = {}
     number = 0
@@ -51,10 +54,19 @@ def fetch_attempts(space: SpaceReader, task: Row) -> list[Row]:
             if event["type"] == "task.postponed":
                 count = postponed.get(number, {}).get("postponements", 0) + 1
                 postponed[number] = attempts.pop(number) | {"delayMs": payload["delayMs"], "postponements": count}
+            elif event["type"] == "task.declined":
+                attempts[number]["build"] = payload["build"]
+                earlier += _in_order(postponed, attempts, number)
+                postponed.clear()
+                attempts.clear()
             elif error := payload.get("error") or reported_error(payload.get("reason", "")):
                 attempts[number]["error"] = error
-    # A delivery that was rolled back has a number, but does not count as an attempt.
-    counted = [attempt for attempt in attempts.values() if attempt["attempt"] <= task["attempt"]]
+    return earlier + _in_order(postponed, attempts, task["attempt"])
+
+
+def _in_order(postponed: dict[int, Row], attempts: dict[int, Row], last: int) -> list[Row]:
+    """A delivery that was rolled back has a number above the `last`, and does not count as an attempt."""
+    counted = [attempt for attempt in attempts.values() if attempt["attempt"] <= last]
     return sorted([*postponed.values(), *counted], key=itemgetter("attempt"))
 
 
@@ -123,6 +135,9 @@ def _hook_lines(task: Row) -> Iterator[str]:
             state = f"is job {hook['taskId']}" if "taskId" in hook else "has yet to start"
         blocks = ". A retry has to wait until that has undone its steps" if hook["undo"] else ""
         yield f"Its failure hook in queue {hook['queue']!r} {state}{blocks}"
+    if ended := task.get("endedHook"):
+        success = "has undone its steps" if ended["undo"] else "has succeeded"
+        yield f"Its failure hook {success if ended['succeeded'] else 'was given up'}"
 
 
 def _attempt_cells(attempt: Row, history: Row | None, now: datetime) -> tuple[object, ...]:
@@ -132,6 +147,8 @@ def _attempt_cells(attempt: Row, history: Row | None, now: datetime) -> tuple[ob
         seconds = max(elapsed.total_seconds(), 0)
         took = f"{seconds:.2f}s" if seconds < 10 else format_duration(seconds)
     outcome = first_line(attempt.get("error") or attempt.get("outcome", "running"))
+    if "build" in attempt:
+        outcome = f"declined by build {attempt['build']}"
     number = attempt["attempt"]
     if count := attempt.get("postponements"):
         times = f" {count} times, last" if count > 1 else ""

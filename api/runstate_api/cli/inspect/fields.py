@@ -54,7 +54,7 @@ work_limit
 build decline declined_by declined_head_id error_source leftovers needs_build other_bytes recorded_by refuses_copies
 failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans skip_sub_agents undo undoes
 undone unstreamed input_hash same_submission estimated_cost failure_received owner_only received
-job_options keyed_by partitioned
+job_options keyed_by partitioned ended_hook succeeded
 """
 
 _KINDS = {

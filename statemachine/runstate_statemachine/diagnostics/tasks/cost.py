@@ -20,7 +20,7 @@ from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import CHILDREN, Message
 from runstate_statemachine.primitives.tasks import task_histories
-from runstate_statemachine.primitives.tasks.costs import UPGRADES
+from runstate_statemachine.primitives.tasks.costs import UPGRADES, is_complete
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import NEVER_MS
 from runstate_statemachine.schema.errors import NOT_FOUND
@@ -61,8 +61,8 @@ def get(view: View, request: GetCost) -> FamilyCost:
 def cost_of(view: View, task: Message) -> FamilyCost:
     """Return the cost of a job, given its newest generation."""
     total = task_costs.total_of(view, task.id)
-    upgrade = view.rows(UPGRADES).get("costs")
-    if view.feature_level < 9 or (upgrade is not None and task.family_id < upgrade.message_id):
+    if not is_complete(view, task):
+        upgrade = view.rows(UPGRADES).get("costs")
         return _with_earlier_calls(view, task, total, NEVER_MS if upgrade is None else upgrade.at_ms)
     return FamilyCost(*_texts(total), without_history=0, partial=False)
 

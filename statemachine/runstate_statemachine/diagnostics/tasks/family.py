@@ -3,12 +3,14 @@
 from collections.abc import Iterator
 from itertools import chain
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import query
 from runstate_statemachine.diagnostics.awaited import WaitingCount, WaitReader
+from runstate_statemachine.diagnostics.tasks.actions import Actions, actions_of
+from runstate_statemachine.primitives.budgets import amounts, task_costs
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -25,6 +27,7 @@ from runstate_statemachine.primitives.queues.records import (
     TASK_STATE_NAMES,
     Message,
 )
+from runstate_statemachine.primitives.tasks import costs
 from runstate_statemachine.primitives.tasks.views import TaskLink, TaskView, task_link, task_view
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, ApiError
@@ -44,10 +47,15 @@ class GetFamily(Request, frozen=True):
 
 
 class Child(Response, frozen=True):
-    """A child without its result, and the number of its own children."""
+    """A child without its result, and the number of its own children.
+
+    `cost` is that of `GET /tasks/{taskId}/cost`. It is absent for a task from before feature level 9.
+    """
 
     task: TaskView
     children: int
+    actions: Actions
+    cost: str | UnsetType = UNSET
 
 
 class Family(Response, frozen=True, kw_only=True):
@@ -137,8 +145,13 @@ def _children(view: View, task: Message, request: GetFamily) -> tuple[list[Child
         size += MESSAGES.size(child)
         if runs.is_visible(view, child):
             shown = replace(task_view(view, child), outcome=UNSET, waits_for=reader.waits_for(child))
-            found.append(Child(shown, sum(_counts(view, child).values())))
+            found.append(Child(shown, sum(_counts(view, child).values()), actions_of(view, child), _cost(view, child)))
     return found, None
+
+
+def _cost(view: View, task: Message) -> str | UnsetType:
+    amount = task_costs.total_of(view, task.id).amount
+    return amounts.signed_text(amount, task_costs.SCALE) if costs.is_complete(view, task) else UNSET
 
 
 def _position(cursor: str | None) -> tuple[int, int]:

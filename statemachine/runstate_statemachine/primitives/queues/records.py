@@ -67,6 +67,14 @@ class LastEvent(Record, frozen=True):
     data: bytes
 
 
+class EndedHook(Record, frozen=True):
+    """A failure hook that has succeeded, or else was given up. `at_ms` is wall time."""
+
+    undoes: bool
+    succeeded: bool
+    at_ms: int
+
+
 class Message(Record, frozen=True):
     """A message or task. The attribute names are persisted.
 
@@ -142,6 +150,7 @@ class Message(Record, frozen=True):
         input_hash: The producer's hash of the input, which outlasts the payload.
         failure_received: Whether a handler that waited for the task has reported that it got its failure.
         build: The build of the last delivery's worker, if that has named one.
+        ended_hook: How the task's failure hook has ended. It outlasts the hook's job.
     """
 
     id: str
@@ -217,6 +226,7 @@ class Message(Record, frozen=True):
     input_hash: str | UnsetType = UNSET
     failure_received: bool | UnsetType = UNSET
     build: str | UnsetType = UNSET
+    ended_hook: EndedHook | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:

@@ -51,6 +51,12 @@ def _lineage(view: View, task: Message) -> list[str]:
     return found
 
 
+def is_complete(view: View, task: Message) -> bool:
+    """Return whether a task's total has all its calls, because it was first sent at feature level 9 or later."""
+    upgrade = view.rows(UPGRADES).get("costs")
+    return view.feature_level >= 9 and (upgrade is None or task.family_id >= upgrade.message_id)
+
+
 class RestoreCost(Request, frozen=True):
     task_id: Id
     cost: Exact

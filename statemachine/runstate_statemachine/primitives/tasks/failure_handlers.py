@@ -28,7 +28,7 @@ from runstate_statemachine.primitives.queues.records import (
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import retries, task_histories
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
-from runstate_statemachine.primitives.tasks.views import failure_text
+from runstate_statemachine.primitives.tasks.views import failure_text, label_of
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import (
@@ -182,10 +182,10 @@ def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
 def _failed_task_view(view: View, task: Message) -> FailedTask:
     assert task.ended_at_ms is not None, task
     run = retries.destination(view, task.scope_id) or view.rows(RUNS)[task.scope_id]
-    obstacle = retries.obstacle(view, task) or retries.undone_caller(view, task)
+    obstacle = retries.direct_obstacle(view, task)
     return FailedTask(
         id=task.task_id,
-        label=task.display_name,
+        label=label_of(view, task),
         task_key=task.key,
         mailbox_id=task.mailbox_id,
         queue=view.rows(QUEUES)[task.mailbox_id].name,

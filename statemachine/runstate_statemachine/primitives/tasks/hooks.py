@@ -16,7 +16,15 @@ from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.state import HISTORIES
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import CHILDREN, FAILED, LEASED, Message, event_subject
+from runstate_statemachine.primitives.queues.records import (
+    CHILDREN,
+    FAILED,
+    LEASED,
+    SUCCEEDED,
+    EndedHook,
+    Message,
+    event_subject,
+)
 from runstate_statemachine.primitives.queues.state import QUEUES, UNDO
 from runstate_statemachine.primitives.tasks import hook_holds
 from runstate_statemachine.runs import state as runs
@@ -188,7 +196,7 @@ def _job_ended(context: Context, hook: Hook, job: Message) -> None:
         context.rows(HOOKS).put(replace(hook, state=FAILED))
         _wake_next(context, hook.mailbox_id)
     else:
-        _delete(context, hook)
+        _end(context, hook, succeeded=job.state == SUCCEEDED)
 
 
 def note_retry(context: Context, job: Message, successor: Message) -> None:
@@ -200,7 +208,7 @@ def note_retry(context: Context, job: Message, successor: Message) -> None:
 def note_cancellation(context: Context, job: Message) -> None:
     """If a job is that of a hook that has failed, give the hook up."""
     if context.feature_level >= 9 and (hook := served_by(context, job)) is not None and hook.state == FAILED:
-        _delete(context, hook)
+        _end(context, hook)
 
 
 def _give_up_failed_undos(context: Context, scope_id: str, budget: int) -> int:
@@ -214,6 +222,12 @@ def _give_up_failed_undos(context: Context, scope_id: str, budget: int) -> int:
 def _expire(context: Context, hook: Hook) -> None:
     if hook.state != FAILED and (task := context.rows(MESSAGES).get(hook.message_id)) is not None:
         context.emit_payload("task.hook-expired", ("task", task.task_id), task.scope_id, event_subject(task))
+    _end(context, hook)
+
+
+def _end(context: Context, hook: Hook, *, succeeded: bool = False) -> None:
+    if context.feature_level >= 9 and (task := context.rows(MESSAGES).get(hook.message_id)) is not None:
+        context.rows(MESSAGES).put(replace(task, ended_hook=EndedHook(hook.undoes, succeeded, context.wall_now_ms)))
     _delete(context, hook)
 
 

@@ -325,6 +325,11 @@ def obstacle(view: View, task: Message) -> str | None:
     return _lasting_obstacle(view, task) or (None if undo is None else undo.text)
 
 
+def direct_obstacle(view: View, task: Message) -> str | None:
+    """Like `obstacle`, for `retry_directly`."""
+    return obstacle(view, task) or undone_caller(view, task)
+
+
 def undone_caller(view: View, task: Message) -> str | None:
     """Return a refusal if a hook undoes the steps of a job above a task. Nothing would undo what its retry does."""
     for _ in range(CALLERS_MAX if view.feature_level >= 8 else 0):

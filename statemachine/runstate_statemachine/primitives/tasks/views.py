@@ -8,6 +8,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.events import cursor_of
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.operations import requirements
 from runstate_statemachine.primitives.queues.operations.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.records import (
@@ -17,6 +18,7 @@ from runstate_statemachine.primitives.queues.records import (
     SUCCEEDED,
     TASK_FINAL_STATES,
     TASK_STATE_NAMES,
+    EndedHook,
     LastEvent,
     Message,
     MessageStatus,
@@ -28,6 +30,7 @@ from runstate_statemachine.primitives.queues.selection import budget_keys
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import hook_holds, hooks, subscriptions
 from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.types import NULL, Response, time_text
 
 State: TypeAlias = Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
@@ -94,6 +97,14 @@ class HookView(Response, frozen=True):
     held_until: str | UnsetType = UNSET
 
 
+class EndedHookView(Response, frozen=True):
+    """A failure hook that has `succeeded`, or else was given up."""
+
+    undo: bool
+    succeeded: bool
+    at: str
+
+
 class TaskView(Response, frozen=True):
     """A task.
 
@@ -123,7 +134,7 @@ class TaskView(Response, frozen=True):
     `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only reads by ID return it.
     `declinedBy` lists the builds that could not replay an unfinished task.
     `hookFor` is present in the job of a failure hook, and is the task that has ended. That task has a `hook` until the
-    hook has succeeded or is given up.
+    hook has succeeded or is given up, and then an `endedHook`.
     `build` is that of the current or last attempt's worker, so an ended task has the build that finished it.
     """
 
@@ -172,6 +183,7 @@ class TaskView(Response, frozen=True):
     declined_by: list[str] | UnsetType = UNSET
     hook_for: str | UnsetType = UNSET
     hook: HookView | UnsetType = UNSET
+    ended_hook: EndedHookView | UnsetType = UNSET
     build: str | UnsetType = UNSET
 
 
@@ -229,7 +241,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         outcome_reason=status.reason if ended and status.reason else UNSET,
         last_error=UNSET if task.error is None else task.error,
         ended_at=UNSET if task.ended_at_ms is None else time_text(task.ended_at_ms),
-        label=task.display_name if current else UNSET,
+        label=label_of(view, task) if current else UNSET,
         generation=(task.generation or 1) if current else UNSET,
         retry_of=UNSET if task.retry_of is UNSET else task_id_of(task.retry_of),
         retried_as=UNSET if task.retried_as is UNSET else task_id_of(task.retried_as),
@@ -252,8 +264,21 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         declined_by=list(task.declined_by) if task.declined_by and not ended else UNSET,
         hook_for=UNSET if task.hook_for is UNSET else task_id_of(task.hook_for),
         hook=_hook_view(view, task) if ended and status.state != SUCCEEDED else UNSET,
+        ended_hook=UNSET if task.ended_hook is UNSET else _ended_hook_view(task.ended_hook),
         build=task.build,
     )
+
+
+def label_of(view: View, task: Message) -> str:
+    """Name a hook's job after the task that has ended. Storing that name would let it outlast the task's erasure."""
+    if task.hook_for is UNSET or view.feature_level < 9:
+        return task.display_name
+    ended = view.rows(MESSAGES).get(task.hook_for)
+    return f"hook of {ended.display_name}" if ended is not None and runs.is_visible(view, ended) else task.display_name
+
+
+def _ended_hook_view(hook: EndedHook) -> EndedHookView:
+    return EndedHookView(hook.undoes, hook.succeeded, time_text(hook.at_ms))
 
 
 def _hook_view(view: View, task: Message) -> HookView | UnsetType:

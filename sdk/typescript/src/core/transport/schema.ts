@@ -4,6 +4,17 @@ export type paths = Record<string, never>;
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        Actions: {
+            accepted: ("cancel" | "discard" | "requeue" | "retry" | "retry-from-step" | "send" | "wake")[];
+            obstacle?: string;
+            startsOver?: boolean;
+        };
+        Activity: {
+            busy: number;
+            waits: string[];
+            refused: string[];
+            refusal?: components["schemas"]["Refusal"];
+        };
         Aggregate: {
             type: string;
             id: string;
@@ -403,6 +414,8 @@ export interface components {
         Child: {
             task: components["schemas"]["TaskView"];
             children: number;
+            actions: components["schemas"]["Actions"];
+            cost?: string;
         };
         ClaimGranted: {
             claimId: string;
@@ -567,6 +580,11 @@ export interface components {
             settleHold?: components["schemas"]["SettleHold"] | null;
             releaseHold?: components["schemas"]["ReleaseHold"] | null;
         };
+        EndedHookView: {
+            undo: boolean;
+            succeeded: boolean;
+            at: string;
+        };
         EndedKeyRestored: {
             until: string;
         };
@@ -626,6 +644,7 @@ export interface components {
             key?: string;
             amount?: string;
             currency?: string;
+            actions?: components["schemas"]["Actions"];
         };
         FailOnce: {
             scopeId: string;
@@ -1301,6 +1320,7 @@ export interface components {
             ttlMs?: number | null;
             submissionId?: string | null;
             inputHash?: string | null;
+            isRow?: boolean;
         };
         NewTask: {
             taskKey: string;
@@ -1673,6 +1693,10 @@ export interface components {
             taskId?: string;
             taskKey?: string;
             workKey?: string;
+        };
+        Refusal: {
+            budget: string;
+            message: string;
         };
         ReleaseGrantStep: {
             grantId: string;
@@ -2207,6 +2231,7 @@ export interface components {
             declinedBy?: string[];
             hookFor?: string;
             hook?: components["schemas"]["HookView"];
+            endedHook?: components["schemas"]["EndedHookView"];
             build?: string;
         };
         Tasks: {
@@ -2248,6 +2273,7 @@ export interface components {
             reason?: string | null;
             discardInput?: boolean;
             byGroup?: boolean;
+            ifUnstarted?: boolean;
         };
         TasksDetachRequest: {
             subscriberId: string;
@@ -2331,6 +2357,7 @@ export interface components {
             ttlMs?: number | null;
             submissionId?: string | null;
             inputHash?: string | null;
+            isRow?: boolean;
             scopeId: string;
             mailboxId: string;
         };
@@ -2722,6 +2749,7 @@ export interface components {
                     aggregate?: string;
                     scopeId?: string;
                     order?: "newest" | "oldest";
+                    mailboxId?: string;
                 };
                 response: components["schemas"]["EventPage"];
             };
@@ -3117,6 +3145,9 @@ export interface components {
             "GET /scopes/{scopeId}": {
                 response: components["schemas"]["ScopeView"];
             };
+            "GET /scopes/{scopeId}/activity": {
+                response: components["schemas"]["Activity"];
+            };
             "POST /scopes/{scopeId}/cancel": {
                 response: components["schemas"]["ScopeView"];
             };
@@ -3326,6 +3357,7 @@ export interface components {
                     limit?: number;
                     waitSeconds?: number;
                     includeTasks?: boolean;
+                    mailboxId?: string;
                 };
                 response: components["schemas"]["EventPage"];
             };
@@ -3338,6 +3370,7 @@ export interface components {
                     limit?: number;
                     waitSeconds?: number;
                     includeTasks?: boolean;
+                    mailboxId?: string;
                 };
                 response: string;
             };

@@ -107,16 +107,19 @@ def requeue(context: Context, request: DeadLetterRequest) -> DeadMessageState:
     Fails with CONFLICT if the message is not a dead letter, its run has ended or its deadline has passed.
     """
     message = _find_dead(context, request.message_id)
-    if cancellation_reason(context, message) is not None:
-        raise ApiError(
-            CONFLICT, f"failed to requeue message {message.id}: its run has ended; send its payload in an active run"
-        )
-    if message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms:
-        raise ApiError(
-            CONFLICT, f"failed to requeue message {message.id}: its deadline has passed; send its payload again"
-        )
+    if (cause := obstacle(context, message)) is not None:
+        raise ApiError(CONFLICT, f"failed to requeue message {message.id}: {cause}")
     backlog.require_capacity(context, queues.find(context, message.mailbox_id), 0)
     return DeadMessageState(message.id, lifecycle.requeue(context, message).state)
+
+
+def obstacle(view: View, message: Message) -> str | None:
+    """Return why a dead letter cannot be requeued, with the remedy, or None if it can."""
+    if cancellation_reason(view, message) is not None:
+        return "its run has ended; send its payload in an active run"
+    if message.deadline_ms is not None and message.deadline_ms <= view.wall_now_ms:
+        return "its deadline has passed; send its payload again"
+    return None
 
 
 @operation(
@@ -250,8 +253,7 @@ def requeue_many(context: Context, request: DeadLetterBatch) -> ManyChanged:
     queue = queues.find(context, request.mailbox_id)
 
     def again(message: Message) -> bool:
-        over = message.deadline_ms is not None and message.deadline_ms <= context.wall_now_ms
-        if over or cancellation_reason(context, message) is not None:
+        if obstacle(context, message) is not None:
             return False
         backlog.require_capacity(context, queue, 0)
         lifecycle.requeue(context, message)
