@@ -15,7 +15,8 @@ from runstate._core.identity.keys import canonical_json, hash_args
 from runstate._core.runtime.reporting import raise_recorded, report
 from runstate._core.values import tags
 from runstate._core.work.verdicts import RetryLater, mark_final
-from runstate.durable.engine import early_errors, gate, stored_values, turns
+from runstate.durable.engine import failures as early_errors
+from runstate.durable.engine import gate, stored_values, turns
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.history import exceptions
 from runstate.durable.history.content import shorten

@@ -8,7 +8,8 @@ from typing import TypeVar
 
 from runstate._core.runtime.reporting import report
 from runstate._core.work.verdicts import RetryLater, classify
-from runstate.durable.engine import early_errors, gate, passing_errors, turns
+from runstate.durable.engine import failures as early_errors
+from runstate.durable.engine import gate, passing_errors, turns
 from runstate.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
 from runstate.durable.history.content import failure_text, shorten
 from runstate.durable.history.rules import HANDLER

@@ -21,7 +21,7 @@ from runstate._core.work.context import context, use_context
 from runstate._core.work.verdicts import parse_delay
 from runstate.config.units import Duration
 from runstate.durable.engine.calls import DurableCall, run_blocking
-from runstate.durable.engine.early_errors import try_other_version
+from runstate.durable.engine.failures import try_other_version
 from runstate.durable.fake_routine import FakeRoutine, fake_routine
 from runstate.durable.flows import Step, run_step
 from runstate.durable.history.ties import Traits

@@ -19,9 +19,9 @@ from runstate._core.session.session import Space
 from runstate._core.values import payloads
 from runstate._core.work.context import RunContext, RunInfo, use_context
 from runstate._core.work.deliveries import LeasedMessage
+from runstate.durable.attempt import run_handler
 from runstate.durable.check import Check, Finding
 from runstate.durable.engine.calls import run_blocking
-from runstate.durable.handlers import run_handler
 from runstate.durable.history.content import shorten
 from runstate.durable.state.routines import CheckMode, Execution
 from runstate.errors import DivergedError, NotFoundError

@@ -8,7 +8,7 @@ import { RetryLater } from '../core/work/delays.js';
 import { regions } from '../core/work/regions.js';
 import { markFinal } from '../core/work/verdicts.js';
 import { DivergedError, NonRetryableError } from '../errors.js';
-import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
+import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/failures.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
 import { belongsInStore, storeResult } from './engine/stored-values.js';
 import { play } from './engine/turns.js';

@@ -6,7 +6,7 @@ import { RetryLater } from '../core/work/delays.js';
 import { Region, regions } from '../core/work/regions.js';
 import { followsFailedJob } from '../core/work/verdicts.js';
 import { DivergedError, LeaseLostError } from '../errors.js';
-import { findUnread, forgetRestart, restartAfter } from './engine/early-errors.js';
+import { findUnread, forgetRestart, restartAfter } from './engine/failures.js';
 import { HANDLER, type HistoryRecord, isStart } from './history/rules.js';
 import { reportOpenWaits } from './other-jobs/job-waits.js';
 import { Pauser } from './other-jobs/pauses.js';

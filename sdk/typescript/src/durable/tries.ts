@@ -4,7 +4,7 @@ import { RetryLater } from '../core/work/delays.js';
 import { routineRefusals } from '../core/work/refusals.js';
 import { Interrupted, type Region, regions } from '../core/work/regions.js';
 import { classify, type Verdict } from '../core/work/verdicts.js';
-import { findUnread } from './engine/early-errors.js';
+import { findUnread } from './engine/failures.js';
 import { areLeftOver, doubt, findCauses, releaseLastKept } from './engine/passing-errors.js';
 import { waitForTurn } from './engine/turns.js';
 import { failureText, shorten } from './history/content.js';

@@ -8,7 +8,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, step
-from runstate.durable import handlers
+from runstate.durable import attempt as handlers
 from runstate.durable.state import restarts
 from tests.sdk.durable.scene import until
 from tests.sdk.support.workers import serving

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.work.verdicts import RetryLater, follows_failed_job
-from runstate.durable.engine import early_errors
+from runstate.durable.engine import failures as early_errors
 from runstate.durable.engine.calls import DurableCall, Interrupted
 from runstate.durable.history.rules import HANDLER, STARTS, Record
 from runstate.durable.other_jobs import job_waits
