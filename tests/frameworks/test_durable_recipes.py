@@ -22,7 +22,7 @@ def approve(job):
 def resume(loop, monkeypatch):
     """Return a function that runs a handler, then a wait, and returns the result on a worker that checks it."""
     monkeypatch.setattr("runstate._core.runtime.reporting._reported", set())
-    monkeypatch.setattr("runstate.durable.warnings.tools._declared", set())
+    monkeypatch.setattr("runstate.durable.warnings._declared", set())
 
     async def run(handler, *inputs):
         async def handle(input):

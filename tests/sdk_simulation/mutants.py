@@ -51,14 +51,14 @@ MUTANTS = {
     ),
     # A branch that had outlived a failed try went on beside the next one, so both ran its steps.
     "ended-try": Mutant(
-        "durable/tries.py",
+        "durable/step.py",
         'routine.state = "raised"',
         "pass",
         "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
     ),
     # A replay returned the results of two jobs in one turn of the event loop, so a race had another winner.
     "results-in-one-turn": Mutant(
-        "durable/state/line.py",
+        "durable/state/pacing.py",
         "if is_returned and has_branches:",
         "if False:",
         "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",
@@ -79,7 +79,7 @@ MUTANTS = {
     ),
     # A step whose error was withheld runs again, but keeps the failed calls inside it.
     "doubt-keeps-tails": Mutant(
-        "durable/engine/passing_errors.py",
+        "durable/engine/failures.py",
         "if failure.ends:",
         "if False:",
         "agent(parallel(step(flaky_effect()), sequence(effect(takes=2), effect()), settles=True))",
@@ -101,7 +101,7 @@ MUTANTS = {
     ),
     # The second try of a step gets another idempotency key.
     "key-per-try": Mutant(
-        "durable/flows.py",
+        "durable/step.py",
         "        await gate.admit_next_try(call)\n",
         "        await gate.admit_next_try(call)\n        key += 'x'\n",
         "agent(step(raise_(), attempts=8))",
@@ -114,7 +114,7 @@ MUTANTS = {
     ),
     # A routine succeeds although it has swallowed the error of its last model call.
     "hidden-model-error": Mutant(
-        "durable/tries.py",
+        "durable/step.py",
         "            _raise_if_model_has_failed(routine)\n",
         "",
         "agent(flaky_model())",

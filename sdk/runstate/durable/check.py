@@ -21,11 +21,11 @@ from runstate._core.session.session import Space
 from runstate._core.work.job_context import JOB, JobContext, State
 from runstate._core.work.verdicts import RetryLater
 from runstate.durable.engine import stored_values
+from runstate.durable.history.divergence import describe
 from runstate.durable.history.rules import HANDLER, Record, Replay
 from runstate.durable.history.store import Store
 from runstate.durable.state.identity import choose_version, find_job_id
 from runstate.durable.state.routines import ROUTINE, CheckMode, Execution, ExecutionSettings
-from runstate.durable.warnings.divergence import describe
 from runstate.errors import ConfigError, DivergedError, LeaseLostError, RunstateError
 
 _FOREVER = 10**9  # seconds

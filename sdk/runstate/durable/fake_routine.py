@@ -17,8 +17,8 @@ from runstate._core.values.encoding import serialize
 from runstate._core.work.call_tracking import call_variable, setting
 from runstate._core.work.context import context
 from runstate._core.work.verdicts import classify
-from runstate.durable.flows import Step
-from runstate.durable.tries import ends_attempt
+from runstate.durable.engine.failures import ends_attempt
+from runstate.durable.step import Step
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
 
 EVENT_BYTES_MAX = 4_096  # the cluster's limit

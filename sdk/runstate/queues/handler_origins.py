@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from runstate._core.identity.definitions import define
-from runstate.durable.state.refusing import failing_job
+from runstate.durable.state.routines import failing_job
 
 
 @dataclass(frozen=True)

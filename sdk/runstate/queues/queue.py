@@ -36,8 +36,7 @@ from runstate._core.work.job_context import JOB, job_in, raise_if_attempt_ended
 from runstate._core.work.verdicts import parse_delay
 from runstate.config.units import Duration, check_count
 from runstate.durable.engine import stored_values
-from runstate.durable.state.refusing import failing_job
-from runstate.durable.state.routines import ROUTINE, ExecutionSettings, JobWait
+from runstate.durable.state.routines import ROUTINE, ExecutionSettings, JobWait, failing_job
 from runstate.errors import ConfigError, RunstateError, StoppedError, TaskFailedError
 from runstate.limits.calls.wrapper import check_function
 from runstate.limits.requirements import JobRequirements

@@ -20,11 +20,11 @@ from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.session.session import Space
 from runstate._core.work.verdicts import classify
 from runstate.durable.engine.calls import DurableCall, run_blocking
-from runstate.durable.flows import Step, run_step
 from runstate.durable.history.facts import Facts
 from runstate.durable.history.rules import Record
 from runstate.durable.history.store import Store
 from runstate.durable.state.routines import ROUTINE, Routine
+from runstate.durable.step import Step, run_step
 from runstate.errors import ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError
 from runstate.runs.run import Run, run_info
 

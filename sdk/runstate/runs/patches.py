@@ -38,7 +38,7 @@ from runstate._core.runtime import native
 from runstate._core.runtime.signals import wait_blocking
 from runstate._core.work.call_tracking import resuming, save_variables, setting
 from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled
-from runstate.durable.engine.branches import seconds_to_spread
+from runstate.durable.engine.calls import seconds_to_spread
 from runstate.durable.state.routines import ROUTINE, Execution, Routine, outside_history
 from runstate.runs.run import POOL_USE, USE, Run, Use, used_run
 

@@ -35,8 +35,7 @@ from runstate._core.work.call_tracking import call_variable
 from runstate._core.work.context import RunContext, RunInfo, context
 from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled, job_in
 from runstate.config.units import Duration, parse_deadline
-from runstate.durable.state.refusing import failing_job
-from runstate.durable.state.routines import ROUTINE
+from runstate.durable.state.routines import ROUTINE, failing_job
 from runstate.errors import ConfigError, ConflictError, NonRetryableError, NotFoundError, RunstateError, StoppedError
 from runstate.runs.purges import is_missing_run, purge_run
 from runstate.runs.spending import read_run_total

@@ -22,8 +22,8 @@ from runstate.durable.engine.calls import run_blocking
 from runstate.durable.fake_routine import FakeRoutine, fake_routine
 from runstate.durable.history.rules import Record
 from runstate.durable.history.store import QUESTION_BYTES_MAX
-from runstate.durable.questions import run_question
 from runstate.durable.state.routines import ROUTINE, Routine
+from runstate.durable.waits import run_question
 from runstate.errors import ConfigError, ValidationError
 from runstate.queues.jobs.job import Job, Question, asking_job, question_of, with_job
 from runstate.queues.jobs.question_rows import list_questions, read_question

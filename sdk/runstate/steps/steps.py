@@ -5,13 +5,20 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Collection, Iterable
-from contextlib import nullcontext
+import itertools
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
+from functools import cache, partial
+from itertools import islice
+from types import SimpleNamespace
 from typing import Any, TypeVar, overload
+from uuid import UUID
 
+from runstate._core.identity.definitions import attributes
 from runstate._core.identity.fingerprints import captured
-from runstate._core.identity.keys import check_name
+from runstate._core.identity.keys import check_name, hash_args
 from runstate._core.resources.declarations import check_attempts
 from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.threads import is_async
@@ -23,26 +30,34 @@ from runstate.config.units import Duration
 from runstate.durable.engine.calls import DurableCall, run_blocking
 from runstate.durable.engine.failures import try_other_version
 from runstate.durable.fake_routine import FakeRoutine, fake_routine
-from runstate.durable.flows import Step, run_step
-from runstate.durable.history.ties import Traits
-from runstate.durable.state import step_names
+from runstate.durable.history.rules import Traits
+from runstate.durable.state import builds
 from runstate.durable.state.changed_arguments import ChangedArguments
 from runstate.durable.state.routines import ROUTINE, Routine
+from runstate.durable.step import Step, run_step
 from runstate.durable.waits import run_wait
-from runstate.durable.warnings import tools
+from runstate.durable.warnings import declare_tool
 from runstate.errors import ConfigError, DivergedError, NonRetryableError, ValidationError
 from runstate.limits.calls.wrapper import check_function
 from runstate.limits.once import frameworks
 from runstate.limits.once.call_keys import KeyMaker
 from runstate.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
 from runstate.runs.owners import check_job, refuse_wait, require_job, warn_if_unrecorded
-from runstate.steps.context_changes import warning_of_changes
-from runstate.steps.traits import traits_in, traits_of
 from runstate.streams.choices import UNSTREAMED
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 TOPICS_MAX = 64  # the cluster's limit
+
+TRAITS_MAX = 32  # of one object, nearest first
+MEMBERS_MAX = 64
+DEPTH_MAX = 2
+
+_known: weakref.WeakKeyDictionary[Routine, dict[int, tuple[weakref.ref[Any], Traits]]] = weakref.WeakKeyDictionary()
+
+VALUES_MAX = 10_000  # that are compared, nearest first
+
+_SCALARS = (str, bytes, int, float, type(None))
 
 
 @overload
@@ -153,9 +168,9 @@ class _Steps:
         self._attempts = attempts
         self._backoff = backoff
         self._streams = streams
-        self._captured_traits = frozenset[str]().union(*map(traits_of, captured(function).values()))
-        tools.declare(keys.name, getattr(function, "__name__", ""))
-        step_names.define(keys.name)
+        self._captured_traits = frozenset[str]().union(*map(_traits_of, captured(function).values()))
+        declare_tool(keys.name, getattr(function, "__name__", ""))
+        builds.define_step(keys.name)
 
     def routine(self) -> Routine | FakeRoutine | None:
         """Return the routine that records a call. Refuse a call that belongs in another history."""
@@ -171,7 +186,7 @@ class _Steps:
             with (
                 use_context(dataclasses.replace(outer, key=key), self._keys.name),
                 tracker.watching(outer.signal),
-                warning_of_changes(self._keys.name, (*args, *kwargs.values())),
+                _warning_of_changes(self._keys.name, (*args, *kwargs.values())),
                 nullcontext() if self._streams else call_tracking.setting(UNSTREAMED, True),
                 call_tracking.RUNNING,
                 call_tracking.calling(self._function) as returned,
@@ -211,7 +226,7 @@ class _Steps:
         if self._keys.is_custom or isinstance(routine, FakeRoutine):
             return frozenset()
         identifying = set(map(id, given))
-        return self._captured_traits | traits_in(routine, (each for each in arguments if id(each) not in identifying))
+        return self._captured_traits | _traits_in(routine, (each for each in arguments if id(each) not in identifying))
 
     async def _refuse(self, routine: Routine | FakeRoutine, error: Exception) -> Any:
         """End the attempt, because a framework would pass the error of a tool only to the model."""
@@ -235,6 +250,108 @@ class _Steps:
 
     def _retry_delay(self, error: Exception, tries: int) -> float | None:
         return None if tries >= self._attempts or frameworks.is_control_flow(error) else self._backoff.delay(tries)
+
+
+# ------------------------------------------------------------------ traits
+#
+# The traits of a call are hashes of the strings in the objects that its identity omits.
+
+
+def _traits_in(routine: Routine, arguments: Iterable[object]) -> Traits:
+    """An object keeps the traits of its first call in a routine, because a replay skips the steps that change it."""
+    found = set[str]()
+    for argument in arguments:
+        value = frameworks.data_of(argument) if frameworks.is_context(argument) else argument
+        known = _known.setdefault(routine, {})
+        reference, traits = known.get(id(value), (None, frozenset()))
+        if reference is None or reference() is not value:
+            traits = _traits_of(value)
+            with suppress(TypeError):  # plain data has no weak references
+                known[id(value)] = weakref.ref(value), traits
+        found |= traits
+    return frozenset(found)
+
+
+def _traits_of(value: object) -> Traits:
+    return frozenset(hash_args(each)[:8] for each in islice(_strings(value), TRAITS_MAX))
+
+
+def _strings(root: object) -> Iterator[tuple[str, str]]:
+    """Yield each string with its path. Numbers are left out, because many are counters."""
+    pending: list[tuple[str, Any, int]] = [("", root, 0)]
+    for path, value, depth in pending:
+        kind = type(value)
+        if issubclass(kind, (str, UUID)):
+            yield path, str(value)
+        elif depth < DEPTH_MAX and not (issubclass(kind, type) or kind.__module__.startswith("runstate.")):
+            members = list(islice((value if issubclass(kind, dict) else attributes(value)).items(), MEMBERS_MAX))
+            pending += [(f"{path}.{name}", each, depth + 1) for name, each in members if isinstance(name, str)]
+
+
+# ------------------------------------------------------------------ changes to an agent's context
+#
+# A replay skips a step, so later tools would miss what the step has changed in its agent's context.
+
+
+@contextmanager
+def _warning_of_changes(step: str, arguments: Iterable[object]) -> Iterator[None]:
+    """Surround the function of a step, and warn if the data of a context among its arguments differs afterwards."""
+    watched = [(each, data, _watch(each, data)) for each in arguments for data in frameworks.writable(each)]
+    yield
+    for argument, data, has_changed in watched:
+        if has_changed():
+            report_once(
+                f"{frameworks.describe(argument, data)} has changed while step {step!r} ran. A replay skips the "
+                "step, so it loses a change that the step has made. Return the value from the step, and assign it in a "
+                "tool that calls the step."
+            )
+            return
+
+
+def _watch(argument: object, data: frameworks.Data) -> Callable[[], bool]:
+    """Return a function that tells whether a part of a context has changed since now."""
+    read: Callable[[], object] = partial(data.read, argument)
+    if data.is_copy:
+        read = cache(read)  # a value that the step adds or replaces is its own
+    before = _snapshot(read)
+    return lambda: before is not None and _snapshot(read) not in (before, None)
+
+
+def _snapshot(read: Callable[[], object]) -> list[object] | None:
+    """Return the plain data in a part of a context, breadth first, or None if it cannot be read.
+
+    Of a nested object such as a client, only the class counts. Its own state changes whenever it is used.
+    """
+    try:
+        root = read()
+        is_plain = isinstance(root, _SCALARS) or _members(root) is not None
+        values, found = [root if is_plain else _public(root)], list[object]()
+        for value in values:
+            members = _members(value) or ()
+            found.append(value if isinstance(value, _SCALARS) and value == value else type(value))  # NaN is unequal
+            values.extend(itertools.islice(members, VALUES_MAX - len(values)))
+    except Exception:  # another thread may be changing it
+        return None
+    return found
+
+
+def _members(value: Any) -> Iterable[object] | None:
+    if isinstance(value, dict):
+        return itertools.chain.from_iterable(value.items())
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return value
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return [getattr(value, each.name, None) for each in dataclasses.fields(value) if not each.name.startswith("_")]
+    if isinstance(value, SimpleNamespace) or hasattr(type(value), "model_fields"):
+        return _public(value).values()
+    return None
+
+
+def _public(value: object) -> dict[str, object]:
+    return {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+
+
+# ------------------------------------------------------------------ the job and its messages
 
 
 def job_version() -> int:

@@ -9,7 +9,7 @@ import pytest
 from runstate._core.runtime import clock
 from runstate._core.waits import deadlocks
 from runstate.durable.engine import turns
-from runstate.durable.other_jobs import pauses
+from runstate.durable.other_jobs import job_waits
 from runstate.queues.worker import attempt
 from tests.sdk.durable.scene import Agents, ReplayClock, Scene
 from tests.sdk.support.clients import client as client
@@ -51,7 +51,7 @@ def short_stall(monkeypatch):
 def short_timers(monkeypatch):
     """Pause a job, and read its messages, without delay."""
     monkeypatch.setattr(attempt, "WATCH_SECONDS", 0.02)
-    monkeypatch.setattr(pauses, "SETTLE_SECONDS", 0.02)
-    monkeypatch.setattr(pauses, "MESSAGE_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(job_waits, "SETTLE_SECONDS", 0.02)
+    monkeypatch.setattr(job_waits, "MESSAGE_POLL_SECONDS", 0.05)
     monkeypatch.setattr(deadlocks, "CHECK_SECONDS", (0.02, 5.0))
     monkeypatch.setattr(deadlocks, "SPACING_SECONDS", 0.02)

@@ -13,7 +13,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import AuthError, ConfigError, RetryLater, Runstate, TaskFailedError, areceive, job_version, step
 from runstate._core.runtime.loop import run_sync
-from runstate.durable.warnings.divergence import NO_MODEL_CALL
+from runstate.durable.history.divergence import NO_MODEL_CALL
 from tests.sdk.durable.scene import PATIENT, STUCK, until, wait_for
 from tests.sdk.support.workers import serving
 

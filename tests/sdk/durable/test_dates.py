@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from runstate import RetryLater, areceive, job_started_at, step
-from runstate.durable.warnings import dates
+from runstate.durable import warnings
 from tests.sdk.durable.model_calls.test_first_run import warned as warned
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.fixtures import cases
@@ -17,12 +17,12 @@ TODAY = "Sat Jan 2, 2027"
 
 @pytest.fixture(autouse=True)
 def fixed_day(monkeypatch):
-    monkeypatch.setattr(dates, "datetime", SimpleNamespace(now=lambda zone: datetime(2027, 1, 2, 12, tzinfo=zone)))
+    monkeypatch.setattr(warnings, "datetime", SimpleNamespace(now=lambda zone: datetime(2027, 1, 2, 12, tzinfo=zone)))
 
 
 def test_the_spellings_of_a_date_are_those_of_the_fixture():
     texts = cases("dates", "2027-01-02") + cases("dates", "others")
-    assert list(filter(dates.spellings(date(2027, 1, 2)).search, texts)) == cases("dates", "2027-01-02")
+    assert list(filter(warnings.spellings(date(2027, 1, 2)).search, texts)) == cases("dates", "2027-01-02")
 
 
 def test_the_start_time_survives_a_restart_without_records_a_failure_and_a_wait(scene):

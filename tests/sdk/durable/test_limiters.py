@@ -8,7 +8,7 @@ import pytest
 
 import runstate
 from runstate import step
-from runstate.durable.engine import overtaking
+from runstate.durable.engine import turns
 from tests.sdk.durable.scene import STUCK, define, until
 
 PAGES = [0, 1, 2, 3]
@@ -17,7 +17,7 @@ REORDERED = "in another order than the first time"
 
 @pytest.fixture(autouse=True)
 def _brief_patience(monkeypatch):
-    monkeypatch.setattr(overtaking, "BRIEF_SECONDS", 0.02)
+    monkeypatch.setattr(turns, "BRIEF_SECONDS", 0.02)
 
 
 class Site:

@@ -12,7 +12,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
-from runstate.durable.engine import branches
+from runstate.durable.engine.calls import IDLE_SECONDS
 from runstate.durable.history.store import Store
 from runstate.durable.state.routines import ROUTINE
 from tests.sdk.durable.scene import until
@@ -273,7 +273,7 @@ def test_the_time_of_other_branches_does_not_extend_a_wait(scene, replay_clock):
 
 async def outlast_idle_time(handler):
     await until(lambda: handler.pauses)
-    await asyncio.sleep(5 * branches.IDLE_SECONDS)
+    await asyncio.sleep(5 * IDLE_SECONDS)
 
 
 @pytest.mark.parametrize("form", ["async", "thread", "stacked", "returned awaitable"])
@@ -339,14 +339,14 @@ def test_a_once_call_that_outlasts_the_time_for_other_branches_warns(scene, capl
 
 @pytest.mark.parametrize("wait", [areceive, partial(asyncio.to_thread, runstate.receive)], ids=["task", "thread"])
 def test_slow_turns_of_the_loop_do_not_make_a_branch_idle(scene, replay_clock, monkeypatch, wait):
-    monkeypatch.setattr(branches, "BLOCKED_LOOP_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr("runstate.durable.engine.calls.BLOCKED_LOOP_SECONDS", HANG_SECONDS)
 
     async def branch():
         handler = ROUTINE.get()
         await step(until, key=lambda _: "paused")(lambda: handler.pauses)
         for _ in range(10):  # as nested tasks take, while another job blocks the loop at each turn
             replay_clock.advance(1)
-            time.sleep(branches.IDLE_SECONDS / 2)
+            time.sleep(IDLE_SECONDS / 2)
             await asyncio.sleep(0)
         await scene.act("email")
 

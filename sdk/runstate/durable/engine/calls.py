@@ -9,31 +9,35 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any, TypeVar
 
-from runstate._core.runtime import clock, worker_loop
+from runstate._core.runtime import awaiters, clock, worker_loop
 from runstate._core.runtime.loop import run_async, run_sync
-from runstate._core.runtime.reporting import report
+from runstate._core.runtime.reporting import report, report_once
 from runstate._core.runtime.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_blocking
 from runstate._core.runtime.threads import in_a_loop
 from runstate._core.work.charges import note_paused
-from runstate.durable.engine import cut_off
-from runstate.durable.engine.branches import IDLE_SECONDS, let_siblings_continue
 from runstate.durable.engine.queue_slots import QUEUE_SLOTS
 from runstate.durable.history.content import failure_text, shorten
+from runstate.durable.history.divergence import Made, Unmatched, digest
 from runstate.durable.history.exceptions import REDACTED
 from runstate.durable.history.rules import STARTS, Kind, Record
 from runstate.durable.state.attempt_end import Phase
-from runstate.durable.state.line import Place
+from runstate.durable.state.pacing import Place
 from runstate.durable.state.restarts import Restart
 from runstate.durable.state.routines import ENDED, Routine, current_runner
-from runstate.durable.warnings.divergence import Made, Unmatched, digest
 from runstate.errors import RunstateError
 
 T = TypeVar("T")
 
 LOGGED_CHARACTERS = 500  # of an error
+
+# A branch may take this long between two calls, and then this many turns of the event loop. Time alone would not do,
+# because each nested task costs a few turns, which other jobs can make slow.
+IDLE_SECONDS = 0.1
+IDLE_TURNS = 32
+BLOCKED_LOOP_SECONDS = 1.0  # after which a thread assumes that the handler's loop is waiting for it
 
 
 class Interrupted(BaseException):
@@ -257,16 +261,16 @@ class DurableCall:
             slot.released.set()
         if not execution.job.has_ended:
             note_paused()
-        await let_siblings_continue(routine, self.wait, blocking=self.blocking)
+        await _let_siblings_continue(self)
         if not self.blocking:
-            await cut_off.warn_of_plain_code(routine)
+            await _warn_of_plain_code(routine)
         until = execution.now() + execution.stall_seconds
         for ended in self.awaitable(list(routine.running)):
             while not (ended.is_set() or execution.job.has_ended) and (seconds := until - execution.now()) > 0:
                 await self.wait(ended, max(seconds, IDLE_SECONDS / 2))
         if execution.end.is_postponed and not (self.blocking and in_a_loop()):
             await self.wait_while(lambda: any(call.is_paid for call in routine.busy.copy()), until - execution.now())
-        cut_off.warn_of_calls(routine)
+        _warn_of_cut_off_calls(routine)
 
     def _leave(self) -> bool:
         """Let the interrupt reach the routine's code. Return whether that is async."""
@@ -303,3 +307,117 @@ class DurableCall:
                 routine.give_ups.note_orphaned(self.start)
                 waits = set(self.store.history.open_waits(self.start))
                 self.execution.end.withdraw(pause for pause in routine.pauses if pause.start in waits)
+
+
+# ------------------------------------------------------------------ pacing the other branches
+#
+# After a wait, the other branches of a routine make calls until they are idle or the time is up. Otherwise a slow
+# approval in one branch would hold up the work of all others until it arrives. The time is limited, or a loop of
+# reminders would keep the attempt from ending.
+#
+# After an error, they start nothing until it has had time to end the routine. Otherwise the branch that gets the failed
+# one's permit would start a step, which makes the error final.
+
+
+async def _let_siblings_continue(call: DurableCall) -> None:
+    """Return once the interrupt may reach the routine's code."""
+    routine = call.routine
+    execution = routine.execution
+    turns = 0
+    while routine.has_branches and routine.phase < Phase.CLOSED and turns < IDLE_TURNS:
+        active_at = routine.active_at
+        if execution.is_overdue or (call.blocking and in_a_loop()):
+            execution.end.close()
+        elif routine.busy or routine.running or clock.monotonic() < active_at + IDLE_SECONDS:
+            turns = 0
+            await call.wait(execution.end.closed, IDLE_SECONDS / 2)
+        else:
+            turns = turns + 1 if await _pass_turn(call) else IDLE_TURNS
+            if routine.busy or routine.active_at != active_at:
+                turns = 0
+
+
+async def let_error_spread(call: DurableCall) -> None:
+    """Return once a branch may start a call."""
+    routine = call.routine
+    turns = 0
+    while routine.error_at is not None and routine.phase < Phase.CLOSED and not (call.blocking and in_a_loop()):
+        if seconds_to_spread(routine):
+            turns = 0
+            await call.wait(routine.execution.end.closed, IDLE_SECONDS / 2)
+        elif turns < IDLE_TURNS:
+            turns = turns + 1 if await _pass_turn(call) else IDLE_TURNS
+        else:
+            routine.error_at = None
+
+
+def seconds_to_spread(routine: Routine) -> float:
+    """Return the time that the routine's last error has left to end it."""
+    error_at = routine.error_at
+    return 0 if error_at is None else max(error_at + IDLE_SECONDS - clock.monotonic(), 0)
+
+
+async def _pass_turn(call: DurableCall) -> bool:
+    """Let the event loop of the other branches run once. Return False if there is none, or if it is blocked."""
+    if not call.blocking:
+        await asyncio.sleep(0)
+        return True
+    passed = Flag()
+    if (task := call.routine.task) is not None and call_in(task.get_loop(), passed.set):
+        await call.wait(passed, BLOCKED_LOOP_SECONDS)
+    return passed.is_set()
+
+
+# ------------------------------------------------------------------ work that a pause cuts off
+#
+# The job does not wake for such work, so without a warning it could sleep in silence.
+
+
+def _warn_of_cut_off_calls(routine: Routine) -> None:
+    """Report the unrecorded calls that are still running when a pause leaves the routine."""
+    execution = routine.execution
+    names = ", ".join(sorted({call.name for call in routine.busy.copy()} - {""}))
+    if names and execution.is_overdue and execution.end.is_pausing and routine.phase is not Phase.UNWINDING:
+        report(
+            f"job {execution.task_id} pauses for a message before {names} has finished, so that "
+            f"may start again at its next wake. After a wait, other branches continue for {execution.stall_seconds:g} "
+            "s. Make the call inside a step, or raise replay_timeout=."
+        )
+
+
+async def _warn_of_plain_code(routine: Routine) -> None:
+    """Report the program's own work and timers, which a pause is about to cancel. Call it from the interrupted task."""
+    execution = routine.execution
+    is_sleeping = execution.end.is_pausing and execution.end.restart is None and routine.phase is not Phase.UNWINDING
+    root = routine.task if routine.state not in ENDED else None
+    if not is_sleeping or routine.is_inspected or root is None or root.get_loop() is not asyncio.get_running_loop():
+        return
+    routine.is_inspected = True  # or each of a thousand parallel waits would look at all the others
+    with suppress(*awaiters.UNKNOWN_INTERNALS):
+        # Another task does this, because only a suspended task shows what it waits for.
+        await asyncio.ensure_future(_inspect(routine, root, asyncio.current_task()))
+
+
+async def _inspect(routine: Routine, root: asyncio.Task[Any], interrupted: object) -> None:
+    execution = routine.execution
+    leaves = dict(awaiters.leaves(root))
+    callers = list(routine.callers)
+    # Otherwise a task that seems to do plain work may be waiting for an interrupted call in a way that is unknown here.
+    if interrupted not in leaves or not all(isinstance(each, asyncio.Task) for each in callers):
+        return
+    awaits_jobs = any(routine in wait.routine.lineage() for wait in list(execution.job_waits))
+    if awaits_jobs and any(is_timed and awaiters.is_in_sdk(task) for task, is_timed in leaves.items()):
+        report_once(
+            f"job {execution.task_id} pauses while it waits for another job under a timer of its own, such as "
+            "`asyncio.wait_for`. That timer does not run during the pause, so it may never fire. Pass timeout= to "
+            "`result` or `gather` instead, and set the queue's pause_after=.",
+            ("own timer", execution.job.delivery.queue_id),
+        )
+    for task in {*leaves, *callers}:
+        if not task.done() and (frame := awaiters.find_plain_work(task)) is not None:
+            report_once(
+                f"job {execution.task_id} pauses, which cancels the work of {frame.f_code.co_name!r} in "
+                f"{frame.f_code.co_filename}:{frame.f_lineno}. Outside a step, such work looks idle, so the job sleeps "
+                "until its wait ends, and may be cut off there again. Put that work into a step.",
+                ("plain work", execution.job.delivery.queue_id, frame.f_code),
+            )

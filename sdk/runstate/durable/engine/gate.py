@@ -9,44 +9,52 @@ from __future__ import annotations
 import asyncio
 import copy
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
-from typing import Any, TypeVar
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.runtime.signals import AnyOf
 from runstate._core.work.job_context import confirm_attempt
 from runstate._core.work.verdicts import RetryLater
-from runstate.durable.engine import branches, overtaking, passing_errors, turns
-from runstate.durable.engine.calls import DurableCall
+from runstate.durable.engine import failures, turns
+from runstate.durable.engine.calls import DurableCall, let_error_spread
 from runstate.durable.engine.queue_slots import QUEUE_SLOTS
+from runstate.durable.history.divergence import describe
 from runstate.durable.history.rules import HANDLER
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.restarts import LEFT_BEHIND, Restart
 from runstate.durable.state.routines import RAISED
-from runstate.durable.warnings.divergence import describe
 from runstate.errors import RunstateError
-
-T = TypeVar("T")
 
 UNREAD_SECONDS = 3.0  # for which a stream that nobody reads may hold up a step without a warning
 
 
-async def live(call: DurableCall, work: Callable[[], Awaitable[T]]) -> T:
-    """Run a wait in its caller's task, once it may start."""
-    await _wait_for_admission(call)
-    with running(call):
-        _admit(call)
-        return await work()
+async def enter(call: DurableCall) -> AbstractContextManager[None]:
+    """Wait until the replay has ended, or needs the step to run. Return the block for the call's work.
+
+    Use it as `with await gate.enter(call):`. A check enters only a step that has records.
+    """
+    execution = call.execution
+    await turns.wait_for_turn(call, None, own=turns.open_start(call))
+    if execution.check is not None and not (call.start and call.store.history.has_calls(call.start.number)):
+        await turns.stop_checking(call)
+    for slot in QUEUE_SLOTS.get():
+        await call.wait(AnyOf([slot.request(), execution.end.closed]))
+        slot.raise_if_refused()
+    if not _is_model_call(call):  # or a crash could lose the reply that asked for the work
+        await _wait_for_responses(call)
+    if not call.is_own:
+        await let_error_spread(call)
+    await _confirm(call)
+    return _admitted(call)
 
 
-async def live_in_task(call: DurableCall, work: Callable[[], Coroutine[Any, Any, T]], *, outlives_caller: bool) -> T:
-    """Like `live`, for a step or a model call. If an interrupt may have cancelled its caller, it always finishes."""
-    if call.blocking:
-        return await live(call, work)
-    await _wait_for_admission(call)
-    with running(call):
-        _admit(call)
+async def live_in_task[T](call: DurableCall, work: Callable[[], Coroutine[Any, Any, T]], *, outlives_caller: bool) -> T:
+    """Run a step or a model call once it may start. If an interrupt may have cancelled its caller, it finishes."""
+    with await enter(call):
+        if call.blocking:
+            return await work()
         task = asyncio.ensure_future(work())
         call.routine.track_task(task)
         if outlives_caller:
@@ -80,20 +88,11 @@ def running(call: DurableCall) -> Iterator[None]:
         ended.set()
 
 
-async def _wait_for_admission(call: DurableCall) -> None:
-    """Wait until the replay has ended, or needs the step to run. A check enters only a step that has records."""
-    execution = call.execution
-    await turns.wait_for_turn(call, None, own=overtaking.open_start(call))
-    if execution.check is not None and not (call.start and call.store.history.has_calls(call.start.number)):
-        await turns.stop_checking(call)
-    for slot in QUEUE_SLOTS.get():
-        await call.wait(AnyOf([slot.request(), execution.end.closed]))
-        slot.raise_if_refused()
-    if not _is_model_call(call):  # or a crash could lose the reply that asked for the work
-        await _wait_for_responses(call)
-    if not call.is_own:
-        await branches.let_error_spread(call.routine, call.wait, blocking=call.blocking)
-    await _confirm(call)
+@contextmanager
+def _admitted(call: DurableCall) -> Iterator[None]:
+    with running(call):
+        _admit(call)
+        yield
 
 
 async def _confirm(call: DurableCall) -> None:
@@ -114,7 +113,7 @@ def _admit(call: DurableCall) -> None:
         raise call.interrupt()
     _check_attempt(call)
     with call.store.lock:
-        passing_errors.discard_doubted(routine)
+        failures.discard_doubted(routine)
         routine.give_ups.withdraw_waits()
     if not _is_model_call(call):
         routine.prepare_start()

@@ -7,14 +7,14 @@ A *routine* is the handler or one step call. It is named by the number of the st
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from runstate.durable.history.ties import Guesses, Traits, promote_closest
-
 Kind = Literal["model", "step", "wait", "outcome", "note"]
+type Traits = frozenset[str]
 
 FORMAT = 6  # in which every history is written. A worker skips the jobs whose histories have a later one.
 HANDLER = 0
@@ -324,7 +324,7 @@ class Replay:
         """Return the key of a step or a wait that starts now, and the start and the outcome that it has."""
         key = self._count(identity)
         if traits:
-            promote_closest(self._by_key, identity, self._occurrences[identity], traits)
+            _promote_closest(self._by_key, identity, self._occurrences[identity], traits)
         if (start := self._by_key.pop(key, None)) is not None:
             key = start.body["key"]
         outcome = start and self._history.outcome_of(start)
@@ -436,3 +436,56 @@ class Replay:
     def next_start(self, after: int) -> Record | None:
         """Return the first start after a number that has yet to be returned."""
         return next((each for each in self._due.values() if each.kind in STARTS and each.number > after), None)
+
+
+# ------------------------------------------------------------------ ties
+#
+# Parallel branches can reach equal steps on different objects in another order. So a start has *traits*: hashes of the
+# strings in the objects that its identity omits. `sdk/fixtures/ties.json` specifies their use.
+#
+# They only break ties. In the identity, a token or a host name would make every replay diverge. Refusing equal steps on
+# different objects would fail the programs that start them in a fixed order.
+
+
+def _promote_closest(starts: dict[str, Record], identity: str, occurrence: int, traits: Traits) -> None:
+    """Move the start that fits a call best to the call's occurrence. The others keep their order.
+
+    A later start fits better if it has all traits that the earlier one shares with the call, and more. Only those of
+    one attempt compete, because a string such as the worker's host name would favour another attempt's.
+    """
+    keys = (f"{identity}#{each}" for each in itertools.count(occurrence))
+    first = starts.get(f"{identity}#{occurrence}")
+    if first is None or "traits" not in first.body or traits <= _recorded_traits(first):
+        return
+    slots = list(itertools.takewhile(starts.__contains__, keys))
+    best = first
+    for rival in (starts[key] for key in slots):
+        is_comparable = rival.body.get("traitsAfter") == first.body["traitsAfter"]
+        if is_comparable and traits & _recorded_traits(rival) > traits & _recorded_traits(best):
+            best = rival
+    others = [starts[key] for key in slots if starts[key] is not best]
+    starts.update(zip(slots, [best, *others], strict=True))
+
+
+class Guesses:
+    """The starts that one pass has given to calls which lack some of their traits."""
+
+    def __init__(self) -> None:
+        self._by_identity: defaultdict[str, set[tuple[Traits, Traits]]] = defaultdict(set)
+
+    def note(self, identity: str, traits: Traits, start: Record | None) -> None:
+        if not (recorded := _recorded_traits(start)) <= traits:
+            self._by_identity[identity].add((recorded, recorded & traits))
+
+    def is_refuted_by(self, identity: str, traits: Traits, start: Record | None) -> bool:
+        """Return whether one of them fits a call better than the call that has got it, and than the call's own start.
+
+        That happens if the other call's branch had not reached the step when an earlier attempt ended.
+        """
+        own = traits & _recorded_traits(start)
+        guesses = self._by_identity.get(identity, ())
+        return any(shared < recorded & traits and own < recorded & traits for recorded, shared in guesses)
+
+
+def _recorded_traits(start: Record | None) -> Traits:
+    return frozenset(() if start is None else start.body.get("traits", ()))

@@ -3,35 +3,90 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
+import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-from runstate._core.runtime import clock
+from runstate._core.runtime import awaiters, clock
 from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.signals import AnyOf, Flag, call_in
+from runstate._core.session.session import Space
 from runstate._core.work.verdicts import classify
-from runstate.durable.engine import gate, passing_errors, turns
+from runstate.durable.engine import failures, gate, stored_values, turns
 from runstate.durable.engine.calls import DurableCall
 from runstate.durable.history import exceptions
+from runstate.durable.history.divergence import Made, describe
 from runstate.durable.history.rules import Record, timeouts_of
-from runstate.durable.other_jobs import children, job_waits
-from runstate.durable.other_jobs.children import Child, Task, is_unfinished
-from runstate.durable.state import polls
+from runstate.durable.history.store import Store
+from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.attempt_end import Phase
-from runstate.durable.state.gaps import Contender
-from runstate.durable.state.line import Place
+from runstate.durable.state.pacing import Place
 from runstate.durable.state.recorded_results import has_succeeded
-from runstate.durable.warnings.divergence import Made, describe
-from runstate.errors import LeaseLostError, NotFoundError, RunstateError
+from runstate.durable.state.routines import JobWait, Routine
+from runstate.durable.state.upcast_waits import Contender, is_polled
+from runstate.errors import LeaseLostError, NonRetryableError, NotFoundError, RunstateError
+
+Task = Mapping[str, Any]  # as the HTTP API returns it
+
+SMALL_RESULT_CHARACTERS = 1_000  # which a half-full history still keeps by value
+
+_OF_SUCCESS = ("id", "state", "outcome")
+_OF_FAILURE = (
+    "id",
+    "state",
+    "mailboxId",
+    "outcomeReason",
+    "lastError",
+    "cause",
+    "label",
+    "attempt",
+    "traceback",
+    "input",
+)
+
+
+@dataclass(frozen=True)
+class Child:
+    """A job that a routine waits for. `read` and `poll` take a timeout, and return the job's latest generation.
+
+    Attributes:
+        id: The ID with which its handle was made. A later one can come from a step that a replay skips.
+        latest_id: The handle's present ID.
+        queue_id: That of its queue, or "" if the handle does not know it yet.
+        read: Returns at once.
+        poll: Returns when the job has ended, or at the timeout.
+        check: Raises NotFoundError if the caller's handle may not see a recorded ending, which can be another handle's.
+    """
+
+    space: Space
+    id: str
+    latest_id: str
+    queue_id: str
+    read: Callable[[float], Coroutine[Any, Any, Task]]
+    poll: Callable[[float, JobWait], Coroutine[Any, Any, Task]]
+    check: Callable[[], Coroutine[Any, Any, None]] | None = None
+
+
+async def ending_of(routine: Routine, child: Child, seconds: float, *, blocking: bool) -> Task | None:
+    """Return how a job has ended, or None if it has not within `seconds`."""
+    call = DurableCall(routine, blocking=blocking)
+    task = await call.guard(_RecordedCall(call, child, seconds).run(), busy=False)
+    if blocking and _is_race_between_threads(routine):
+        routine.warn_before_start("race", partial(_warn_of_race, routine))
+    return task
 
 
 class _AnsweredError(Exception):
     """Ends a request for a job whose ending another call has recorded meanwhile."""
 
 
-class RecordedCall:
+class _RecordedCall:
     """It counts as busy except in its long poll, which would hold up a `receive`."""
 
     def __init__(self, call: DurableCall, child: Child, seconds: float) -> None:
@@ -119,13 +174,13 @@ class RecordedCall:
         """Return the ending that replaces a miss, because the routine polls the job."""
         with self._store.lock:
             late = self._results.find_late_ending(self._name, self._number)
-            if late is not None or self._call.execution.check is not None or not polls.is_polled(self._store, miss):
+            if late is not None or self._call.execution.check is not None or not is_polled(self._store, miss):
                 return late
         task = await self._read_again()
         with self._writing():
-            if task is None or is_unfinished(task) or not polls.is_polled(self._store, miss):
+            if task is None or _is_unfinished(task) or not is_polled(self._store, miss):
                 return None
-            fields = children.ending_fields(self._store, self._child.id, task)
+            fields = _ending_fields(self._store, self._child.id, task)
             return self._results.record_late_ending(self._name, self._number, fields)
 
     async def _read_again(self) -> Task | None:
@@ -150,13 +205,13 @@ class RecordedCall:
     async def _task_of(self, ending: Record) -> Task:
         child = self._child
         try:
-            await children.check_access(self._call, child)
+            await _check_access(self._call, child)
         except NotFoundError:
             if ending.body["call"] == self._number:
                 self._routine.skip(ending)
             raise
-        task = await children.task_of(self._call, child, ending)
-        await children.load_result(self._call, child, task)
+        task = await _noted_task(self._call, child, ending)
+        await _load_result(self._call, child, task)
         return self._with_new_ids(task) if ending.number in self._store.imported else task
 
     def _with_new_ids(self, task: Task) -> Task:
@@ -214,7 +269,7 @@ class RecordedCall:
                 if call.execution.check is not None:
                     await turns.stop_checking(call)
             with self._store.lock:
-                passing_errors.discard_doubted(self._routine)
+                failures.discard_doubted(self._routine)
             with self._contending() if self._results.gaps.exist else nullcontext():
                 found = await self._look_up()
                 with self._routine.busy_with():
@@ -245,14 +300,14 @@ class RecordedCall:
             if note is None:
                 try:
                     task = await self._wait()
-                    await children.load_result(call, child, task)
+                    await _load_result(call, child, task)
                     return task
                 except NotFoundError:
                     if not known:
                         raise
-            await children.check_access(call, child)
-            task = await children.task_of(call, child, note or known[-1])
-            await children.load_result(call, child, task)
+            await _check_access(call, child)
+            task = await _noted_task(call, child, note or known[-1])
+            await _load_result(call, child, task)
             return task
         except _AnsweredError:
             return None
@@ -267,12 +322,12 @@ class RecordedCall:
         async with job_waits.open_wait(call, child.space, f"{self._name}#{self._timed_number}", self._seconds) as wait:
             with self._routine.busy_with():
                 task = await call.run(self._unless_answered(lambda: child.read(self._seconds)))
-                if is_unfinished(task):
+                if _is_unfinished(task):
                     wait.targets = [{"taskId": task["id"]}]
                     self._stop_contending()
-            if is_unfinished(task):
+            if _is_unfinished(task):
                 task = await call.run(self._unless_answered(lambda: child.poll(job_waits.seconds_left(wait), wait)))
-        return None if is_unfinished(task) or job_waits.is_late(wait, task) else task
+        return None if _is_unfinished(task) or job_waits.is_late(wait, task) else task
 
     async def _unless_answered(self, request: Callable[[], Coroutine[Any, Any, Task]]) -> Task:
         """Runs on the private loop."""
@@ -326,7 +381,7 @@ class RecordedCall:
         elif isinstance(found, RunstateError):
             results.record_error(self._name, self._number, exceptions.describe(found))
         else:
-            results.record_ending(self._name, children.ending_fields(self._store, self._child.id, found))
+            results.record_ending(self._name, _ending_fields(self._store, self._child.id, found))
 
     # ------------------------------------------------------------------ races that an upcast history has not recorded
 
@@ -372,3 +427,74 @@ class RecordedCall:
                 yield
         except RunstateError as full:
             raise self._call.interrupt(full) from None
+
+
+def _is_race_between_threads(routine: Routine) -> bool:
+    """Return whether the routine's thread takes the results of other threads in the order in which they wake up."""
+    owner = routine.runner
+    if not isinstance(owner, threading.Thread) or owner is threading.current_thread():
+        return False
+    return awaiters.takes_results_as_they_come(owner)
+
+
+def _warn_of_race(routine: Routine) -> None:
+    report_once(
+        f"job {routine.execution.task_id} takes the results of other jobs in the order in which its threads get them. "
+        "A replay can wake those threads in another order. Decide the race inside a step, or use `gather`.",
+        ("race between threads", routine.execution.job.delivery.queue_id),
+    )
+
+
+# ------------------------------------------------------------------ the form in which a history keeps an ending
+
+
+def _is_unfinished(task: Task) -> bool:
+    return task["state"] in ("PENDING", "RUNNING")
+
+
+def _ending_fields(store: Store, job_id: str, task: Task) -> dict[str, Any]:
+    """Return the fields of a note that has a job's ending, or that refers to its large result."""
+    names = _OF_SUCCESS if task["state"] == "SUCCEEDED" else _OF_FAILURE
+    kept = deepcopy({name: task[name] for name in names if name in task})  # the handler may change its result
+    if not (store.is_half_full and len(json.dumps(kept.get("outcome"))) > SMALL_RESULT_CHARACTERS):
+        return {"child": job_id, "task": kept}
+    del kept["outcome"]
+    return {"child": job_id, "task": kept, "isReference": True}
+
+
+async def _noted_task(call: DurableCall, child: Child, note: Record) -> Task:
+    """Return the task that a note has or refers to."""
+    if "isReference" not in note.body:
+        return dict(deepcopy(note.body["task"]))
+    try:
+        with call.routine.busy_with():
+            return await call.run(child.read(math.inf))
+    except NotFoundError:
+        problem = NonRetryableError(
+            f"failed to replay the result of job {child.id}: this job's history was more than half full, so "
+            "it only refers to that job, which has been deleted since. Raise the ttl= of that job's queue. To send "
+            "it again, retry this job with --from-step."
+        )
+        raise call.interrupt(problem) from None
+    except RunstateError as error:  # the first run met none here, so the handler must not get it
+        raise call.interrupt(error) from None
+
+
+async def _check_access(call: DurableCall, child: Child) -> None:
+    """Call this before a note answers a call. Raises NotFoundError if the caller's handle may not see the job."""
+    if child.check is None:
+        return
+    try:
+        with call.routine.busy_with():
+            await call.run(child.check())
+    except NotFoundError:
+        raise
+    except RunstateError as error:  # the first run met none here, so the handler must not get it
+        raise call.interrupt(error) from None
+
+
+async def _load_result(call: DurableCall, child: Child, task: Task | None) -> None:
+    """Read a result from the payload store before the ending takes its turn."""
+    if task is not None and call.store.needs_read(task.get("outcome")):
+        with call.routine.busy_with():
+            await stored_values.load(call, child.space.session.config.payload_store, task["outcome"])

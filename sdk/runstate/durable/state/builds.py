@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from runstate._core.work.verdicts import Verdict
 from runstate.durable.history.rules import HANDLER
 from runstate.durable.history.store import Store
-from runstate.durable.state.routines import Execution
+from runstate.durable.state.routines import RUNNING, Execution
 from runstate.errors import DivergedError
 
 BUILDS_MAX = 8  # that the cluster takes
 _WRITTEN_BY = "_written_by"  # the attribute with which `written_by` marks an error
+
+NAMES_MAX = 10_000  # a program may compute the names of its steps
+
+_defined: dict[str, bool] = {}  # by name, whether that was outside any job, so that the same code always defines it
 
 
 def written_by(error: Exception, builds: Iterable[str | None]) -> Exception:
@@ -77,3 +81,23 @@ def _is_in_replay(execution: Execution) -> bool:
     with execution.store.lock:
         replay = execution.replays.get(HANDLER)
         return replay is None or replay.awaited is not None or execution.is_replaying()
+
+
+# ------------------------------------------------------------------ renamed steps
+#
+# A process knows which steps it defines, so that a failure hook can notice one that a deploy has renamed.
+
+
+def define_step(name: str) -> None:
+    if len(_defined) < NAMES_MAX:
+        _defined.setdefault(name, not RUNNING)
+
+
+def start_fields(execution: Execution, name: str) -> dict[str, Any]:
+    """Return the fields of a step's start that `is_gone` needs."""
+    return {"isStatic": True} if execution.settings.has_undo and _defined.get(name) else {}
+
+
+def is_gone(name: str, start: Mapping[str, Any]) -> bool:
+    """Return whether only other code than this can have recorded a step, given the body of its start."""
+    return "isStatic" in start and name not in _defined

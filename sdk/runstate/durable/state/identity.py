@@ -1,19 +1,26 @@
-"""Find the version and the ID under which a job began. Its calls may depend on both, so each record repeats them."""
+"""Open a job's history, and find the version and the ID under which the job began.
+
+Its calls may depend on both, so each record repeats them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.transport.encoding import quote_segment
 from runstate._core.work.job_context import JobContext
 from runstate._core.work.verdicts import RetryLater
+from runstate.durable.history.rules import HANDLER
 from runstate.durable.history.store import Store
-from runstate.durable.state import restarts, streaming
+from runstate.durable.state import restarts
 from runstate.durable.state.routines import Execution
 from runstate.errors import NotFoundError
+from runstate.streams.job_streams import JobStream
+from runstate.streams.outbox import Outbox
 
 LATER_VERSION_SECONDS = 5.0  # for which a worker first postpones a job that it cannot run
 LATER_VERSION_SECONDS_MAX = 300.0
@@ -27,7 +34,9 @@ async def open_history(execution: Execution) -> None:
     """Read the history, and set the store's `version` and `job_id`. Raises RetryLater for a job of a later version."""
     job, store, version = execution.job, execution.store, execution.settings.version
     if execution.settings.stream is not None:
-        await streaming.attach(execution, execution.settings.stream)
+        # This precedes the history's first write, because one without a stream marks the stream as incomplete.
+        job.streams = True
+        store.stream = JobStream(Outbox(job.delivery, store.keep_ms), execution.settings.stream)
     await store.load()
     job.origin = store.origin
     if (needed := choose_version(job, store, version)) > version:
@@ -39,7 +48,7 @@ async def open_history(execution: Execution) -> None:
         )
         raise RetryLater(back_off(f"{job.delivery.space.session.id} {job.delivery.message['taskId']}"))
     store.job_id = await find_job_id(job, store)
-    await streaming.resume(execution)
+    await _resume_stream(execution)
     await store.update_keep_ms()
     execution.idle_restarts = restarts.take_count(store)
 
@@ -91,6 +100,38 @@ async def _trace_back(job: JobContext, store: Store, generation: int) -> Mapping
         while task["generation"] > generation and "retryOf" in task:
             task = await read(task["retryOf"])
     return task
+
+
+async def _resume_stream(execution: Execution) -> None:
+    """Reset the parts whose calls will be repeated. Call this after the history has been read."""
+    store = execution.store
+    if store.stream is None:
+        return
+    store.stream.shows_every_call = store.origin.streams_every_call
+    pieces = await _read_own_pieces(execution)  # a job that a shutdown has returned looks like a new one
+    with store.lock:
+        recorded = {each.body["streamPart"]: each.failed for each in store.history.records_with("streamPart")}
+        routines = {HANDLER, *(record.number for record in store.history.records_with("key"))}
+        store.stream.resume(pieces, recorded, routines)
+    if not pieces or "retryOf" in execution.job.delivery.message:
+        store.stream.outbox.open()
+
+
+async def _read_own_pieces(execution: Execution) -> list[Mapping[str, Any]]:
+    """Return the job's own pieces. An imported job has none, and its page has an error instead."""
+    delivery = execution.job.delivery
+    position = {"taskId": delivery.message["taskId"], "own": True, "include": ["reasoning", "tools", "ends"]}
+    pieces: list[Mapping[str, Any]] = []
+    while True:
+        read = partial(delivery.space.request, "POST", "/streams/read", {"streams": [position]}, read_only=True)
+        pages = (await execution.store.retry(read)).body["pages"]
+        pieces += pages[0]["pieces"] if pages else ()
+        if not (pages and pages[0]["more"]):
+            return pieces
+        position["after"] = pages[0]["cursor"]
+
+
+# ------------------------------------------------------------------ trying other versions
 
 
 def next_try(execution: Execution) -> dict[str, Any] | None:

@@ -15,7 +15,7 @@ from typing import Any
 from runstate._core.work.verdicts import RetryLater, failed_job_ids
 from runstate.durable.history.rules import Record, Replay, timeouts_of
 from runstate.durable.history.store import Store
-from runstate.durable.state.gaps import Gaps
+from runstate.durable.state.upcast_waits import Gaps
 
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
 
@@ -127,7 +127,7 @@ class RecordedResults:
         return None
 
     def find_late_ending(self, name: str, call: int) -> Record | None:
-        """Return the ending with which `polls` has replaced the miss of a wait."""
+        """Return the ending that has replaced the miss of a polling wait."""
         endings = self._endings.get(name, ())
         return next((note for note in endings if "late" in note.body and note.body["call"] <= call), None)
 

@@ -20,19 +20,17 @@ from runstate._core.work.call_tracking import call_variable, setting
 from runstate._core.work.charges import ROUTINE_REFUSALS, Refusals
 from runstate._core.work.deliveries import HOLD_SECONDS_MAX
 from runstate._core.work.job_context import POOL_JOB, JobContext
-from runstate.durable.history.embeddings import Embeddings
-from runstate.durable.history.facts import Facts
+from runstate._core.work.verdicts import mark_final
+from runstate.durable.history.divergence import Unmatched
+from runstate.durable.history.facts import Embeddings, Facts
 from runstate.durable.history.rules import HANDLER, Record, Replay
 from runstate.durable.history.store import Store
 from runstate.durable.state.attempt_end import AttemptEnd, Pause, Phase
 from runstate.durable.state.changed_arguments import Restored
-from runstate.durable.state.give_ups import GiveUps
-from runstate.durable.state.line import Line
+from runstate.durable.state.pacing import GiveUps, Line
 from runstate.durable.state.recorded_results import RecordedResults
-from runstate.durable.warnings.dates import DateWatch
-from runstate.durable.warnings.divergence import Unmatched
-from runstate.durable.warnings.tools import ToolWatch, explain_tools
-from runstate.errors import NonRetryableError
+from runstate.durable.warnings import DateWatch, ToolWatch, explain_tools
+from runstate.errors import ConfigError, NonRetryableError
 from runstate.streams.choices import Choice
 
 CheckMode = Literal["history", "result"]
@@ -74,6 +72,17 @@ def keeping_busy(name: str, *, is_paid: bool = False) -> AbstractContextManager[
     """
     routine = ROUTINE.get()
     return routine.busy_with(name, is_paid=is_paid) if name and routine is not None else nullcontext()
+
+
+def failing_job(message: str, routine: Routine | None = None) -> Exception:
+    """Return a ConfigError that fails the caller's job without a retry.
+
+    A durable job fails even if its framework hides the error, or passes it only to the model. Pass `routine` outside
+    the caller's context.
+    """
+    if (routine := routine or ROUTINE.get()) is not None:
+        routine.execution.end.stop(NonRetryableError(message))
+    return mark_final(ConfigError(message))
 
 
 def current_runner() -> object:
@@ -287,7 +296,7 @@ class Routine:
         active_at: When one of them last did either.
         refusals: Those of budgets, for its own unrecorded calls.
         callers: The tasks and threads that have made its steps, waits and model calls.
-        is_inspected: Whether `cut_off` has looked at its tasks.
+        is_inspected: Whether its tasks have been searched for work that a pause cuts off.
         has_branches: Whether a task or thread other than its runner has made a call in it.
         running: The calls in it at any depth that have passed the gate, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read, each with what says whether its caller has

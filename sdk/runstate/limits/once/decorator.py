@@ -31,9 +31,8 @@ from runstate._core.work.job_context import JOB, once_owner
 from runstate._core.work.verdicts import classify
 from runstate.config.units import Duration
 from runstate.durable.engine.calls import run_blocking
-from runstate.durable.state.refusing import failing_job
-from runstate.durable.state.routines import ROUTINE
-from runstate.durable.warnings import tools
+from runstate.durable.state.routines import ROUTINE, failing_job
+from runstate.durable.warnings import declare_tool
 from runstate.errors import (
     ConfigError,
     OnceFailedError,
@@ -116,7 +115,7 @@ def once(
     tries = None if attempts is None else check_attempts(attempts)
     settings = _Settings(keys.name, tries, lease_seconds(lease), result_codec(function), parse_ttl_ms(ttl))
 
-    tools.declare(keys.name, getattr(function, "__name__", ""))
+    declare_tool(keys.name, getattr(function, "__name__", ""))
 
     async def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any], *, blocking: bool) -> bool:
         call = keys.key_to_forget(args, kwargs)

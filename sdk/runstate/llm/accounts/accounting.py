@@ -23,10 +23,9 @@ from runstate._core.transport.encoding import drop_none
 from runstate._core.values import money
 from runstate._core.work.charges import note_refusal
 from runstate._core.work.job_context import confirm_attempt, raise_if_attempt_ended
+from runstate.durable.attempt import IDLE_METERS
 from runstate.durable.history.rules import HANDLER
-from runstate.durable.state.refusing import failing_job
-from runstate.durable.state.routines import ROUTINE
-from runstate.durable.warnings.idle_meters import IDLE_METERS
+from runstate.durable.state.routines import ROUTINE, failing_job
 from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoundError, RunstateError, ValidationError
 from runstate.limits.holds import Hold, acquire_hold
 from runstate.llm.accounts import pauses

@@ -20,10 +20,9 @@ from weakref import WeakKeyDictionary
 
 from runstate._core.runtime import clock
 from runstate.config.units import check_count
+from runstate.durable.attempt import IDLE_METERS
 from runstate.durable.engine.calls import run_blocking
-from runstate.durable.state.refusing import failing_job
-from runstate.durable.state.routines import ROUTINE, Execution
-from runstate.durable.warnings.idle_meters import IDLE_METERS
+from runstate.durable.state.routines import ROUTINE, Execution, failing_job
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.accounts.accounting import Account, Ticket

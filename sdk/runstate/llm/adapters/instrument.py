@@ -15,8 +15,8 @@ from weakref import WeakSet
 
 from runstate._core.runtime.checking import is_checking, refuse_in_check
 from runstate._core.runtime.reporting import report_once
+from runstate.durable.attempt import IDLE_METERS
 from runstate.durable.state.routines import ROUTINE
-from runstate.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.adapters import other_libraries

@@ -17,10 +17,10 @@ from runstate._core.session.session import Space
 from runstate._core.work.job_context import until_attempt_ends
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import DurableCall
-from runstate.durable.flows import Step, run_step
 from runstate.durable.history import exceptions
 from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.routines import ROUTINE, JobWait, Routine
+from runstate.durable.step import Step, run_step
 from runstate.errors import NonRetryableError, NotFoundError, TaskFailedError
 from runstate.queues.gather.gather import GatherCall
 from runstate.queues.gather.gather_group import PAGE_SIZE

@@ -33,8 +33,8 @@ from runstate._core.work.job_context import JOB, job_in, until_attempt_ends
 from runstate.config.units import Duration, check_count, parse_duration
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import run_blocking
-from runstate.durable.other_jobs import job_waits, results
-from runstate.durable.other_jobs.children import Child
+from runstate.durable.other_jobs import job_waits
+from runstate.durable.other_jobs.recorded_call import Child, ending_of
 from runstate.durable.state.routines import ROUTINE, JobWait
 from runstate.errors import (
     ConfigError,
@@ -520,7 +520,7 @@ class Job(Generic[R]):
             check = None if self._within is None else partial(self._within.check_replay, self._space, latest_id)
             read = partial(self._wait, long_poll=False)
             child = Child(self._space, self._first_id, latest_id, self._queue_id, read, self._wait, check)
-            task = await results.ending_of(routine, child, seconds, blocking=blocking)
+            task = await ending_of(routine, child, seconds, blocking=blocking)
             self.id = latest_id if task is None else task["id"]  # as in a replay
         if task is None or _is_unfinished(task):
             raise TimeoutError(

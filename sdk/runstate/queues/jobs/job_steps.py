@@ -15,8 +15,8 @@ from runstate._core.session.session import Space
 from runstate.durable.history.content import read_contents
 from runstate.durable.history.rules import HANDLER, Record
 from runstate.durable.history.store import decode_body, read_pages
-from runstate.durable.state import builds, step_names
-from runstate.durable.state.step_keys import step_key
+from runstate.durable.state import builds
+from runstate.durable.step import step_key
 from runstate.errors import AuthError, DivergedError, RunstateError
 
 
@@ -147,7 +147,7 @@ async def read_steps_to_undo(space: Space, task_id: str, proof: Mapping[str, Any
     for row in reversed(rows):
         if row["kind"] == "step" and not row.get("discarded"):
             start = Record(row["number"], "step", HANDLER, decode_body(row["body"]) or {})
-            if step_names.is_gone(row["name"], start.body):
+            if builds.is_gone(row["name"], start.body):
                 raise builds.written_by(_unknown_step(task_id, row["name"]), [start.body.get("build")])
             key = step_key(pages[0]["historyId"], start)
             steps.append(replace(_job_step(row, contents[row["number"]]), key=key))

@@ -33,12 +33,11 @@ from runstate._core.work.context import RunContext
 from runstate._core.work.deliveries import HookHold, LeasedMessage, format_error
 from runstate._core.work.job_context import JobContext
 from runstate._core.work.verdicts import RetryLater, Verdict, classify, follows_failed_job
-from runstate.durable.attempt import end_without, run_handler
+from runstate.durable.attempt import HoldUpWatch, end_without, run_handler
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import run_blocking
-from runstate.durable.engine.held_up import HoldUpWatch
 from runstate.durable.history.store import Store
-from runstate.durable.other_jobs.pauses import Pauser
+from runstate.durable.other_jobs.job_waits import Pauser
 from runstate.durable.state import builds
 from runstate.durable.state.identity import open_history
 from runstate.durable.state.routines import Execution

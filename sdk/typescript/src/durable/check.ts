@@ -15,11 +15,11 @@ import type { LeasedMessage } from '../core/work/deliveries.js';
 import { JobContext } from '../core/work/job-context.js';
 import { ConfigError, DivergedError, LeaseLostError } from '../errors.js';
 import { loadRecorded } from './engine/stored-values.js';
+import { describe } from './history/divergence.js';
 import { HANDLER, Replay } from './history/rules.js';
 import { Store } from './history/store.js';
 import { chooseVersion, findJobId } from './state/identity.js';
 import { type CheckMode, Execution, type ExecutionSettings, routines } from './state/routines.js';
-import { describe } from './warnings/divergence.js';
 
 /** How a check has ended. Without a `cause`, the handler has repeated its history. */
 export interface Finding {

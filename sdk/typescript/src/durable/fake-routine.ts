@@ -8,11 +8,11 @@ import { copyJson } from '../core/values/payloads.js';
 import { context } from '../core/work/context.js';
 import { classify } from '../core/work/verdicts.js';
 import { ConfigError, ValidationError } from '../errors.js';
-import { resultBody, resultOf, type Step } from './flows.js';
+import { endsAttempt } from './engine/failures.js';
 import type { Body } from './history/rules.js';
 import type { JobMessage } from './history/store.js';
-import type { QuestionFields } from './questions.js';
-import { endsAttempt } from './tries.js';
+import { resultBody, resultOf, type Step } from './step.js';
+import type { QuestionFields } from './waits.js';
 
 const EVENT_BYTES_MAX = 4096; // the cluster's limit
 const KEY_CHARACTERS = 32;

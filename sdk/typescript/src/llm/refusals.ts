@@ -7,7 +7,7 @@
  */
 
 import { refusalOf, refusals } from '../codes.js';
-import { failingJob } from '../durable/state/refusing.js';
+import { failingJob } from '../durable/state/routines.js';
 import * as errors from '../errors.js';
 import type { Api } from './usage.js';
 

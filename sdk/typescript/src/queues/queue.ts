@@ -19,7 +19,7 @@ import { interruptible } from '../core/work/regions.js';
 import { traceSend } from '../core/work/tracing.js';
 import { writePrepared } from '../durable/engine/stored-values.js';
 import type { ExecutionSettings } from '../durable/state/routines.js';
-import { toolPattern } from '../durable/warnings/tools.js';
+import { toolPattern } from '../durable/warnings.js';
 import { ConfigError, StoppedError } from '../errors.js';
 import { checkFunction } from '../limits/calls/wrapper.js';
 import { type RequirementOptions, Requirements } from '../limits/requirements.js';

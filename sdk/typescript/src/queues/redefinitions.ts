@@ -3,7 +3,7 @@
 import { isDeepStrictEqual } from 'node:util';
 import { isList, show } from '../config/arguments.js';
 import type { Session } from '../core/session/session.js';
-import { failingJob } from '../durable/state/refusing.js';
+import { failingJob } from '../durable/state/routines.js';
 import { ConfigError } from '../errors.js';
 import { define, type Definition } from '../limits/once/call-keys.js';
 import type { Address } from './jobs/job.js';

@@ -11,11 +11,11 @@ import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { Interrupted, interruptible } from '../core/work/regions.js';
 import { classify } from '../core/work/verdicts.js';
-import { runStep, type Step } from '../durable/flows.js';
 import type { Facts } from '../durable/history/facts.js';
 import type { HistoryRecord } from '../durable/history/rules.js';
 import type { Store } from '../durable/history/store.js';
 import { type Routine, routines } from '../durable/state/routines.js';
+import { runStep, type Step } from '../durable/step.js';
 import { ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError } from '../errors.js';
 import { Run } from './run.js';
 

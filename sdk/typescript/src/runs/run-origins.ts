@@ -6,7 +6,7 @@ import { checkKey } from '../core/resources/limit-keys.js';
 import { isPlainObject } from '../core/runtime/json.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
-import { failingJob } from '../durable/state/refusing.js';
+import { failingJob } from '../durable/state/routines.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 
 const RUN_ID = /^scp_[0-9a-f]{20}$/;

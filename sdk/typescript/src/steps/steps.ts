@@ -2,36 +2,63 @@
 
 import { checkCallback, checkFlag, checkName, checkOptions, show, type TemporalValue } from '../config/arguments.js';
 import { delayMs, type Duration } from '../config/durations.js';
-import { checkKey } from '../core/identity/keys.js';
+import { checkKey, hashArguments, WITH_TIMES } from '../core/identity/keys.js';
 import { checkAttempts } from '../core/resources/declarations.js';
 import { isPlainObject } from '../core/runtime/json.js';
 import { describeError } from '../core/runtime/log.js';
+import type { Session } from '../core/session/session.js';
 import type { NotStorable } from '../core/values/payloads.js';
 import { type AnyFunction, CallTracker, registerWrapper } from '../core/work/call-tracking.js';
 import { contexts } from '../core/work/context.js';
 import { interruptible } from '../core/work/regions.js';
 import { fakeRoutine } from '../durable/fake-routine.js';
-import { hasStep, runStep } from '../durable/flows.js';
+import type { Traits } from '../durable/history/rules.js';
 import type { JobMessage } from '../durable/history/store.js';
+import { defineStep } from '../durable/state/builds.js';
 import { ChangedArguments } from '../durable/state/changed-arguments.js';
-import { routines } from '../durable/state/routines.js';
-import { defineStep } from '../durable/state/step-names.js';
+import { type Routine, routines } from '../durable/state/routines.js';
+import { hasStep, runStep } from '../durable/step.js';
 import { runWait } from '../durable/waits.js';
-import { declareTool } from '../durable/warnings/tools.js';
+import { declareTool } from '../durable/warnings.js';
 import { ConfigError, NonRetryableError } from '../errors.js';
-import { checkFunction } from '../limits/calls/wrapper.js';
+import { checkFunction, keyArguments } from '../limits/calls/wrapper.js';
 import { TaskFailedError } from '../queues/jobs/job.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
 import { refuseWait, warnIfUnrecorded } from '../runs/owners.js';
 import { unstreamed } from '../streams/choices.js';
-import { dataOf, identifyCall, isContext, warningOfChanges } from './context-changes.js';
-import { traitsIn } from './traits.js';
 
 const NAMED_PARTS_MAX = 16;
 const TOPICS_MAX = 64; // the cluster's limit
 const LOST_CHANGES =
   'A replay skips the step, and with it any change to an argument that the key leaves out, so only read such an argument.';
 const IDENTIFIER = /^[\p{ID_Start}$_][\p{ID_Continue}$]*$/u;
+
+const TRAITS_MAX = 32; // of one object, nearest first
+const MEMBERS_MAX = 64;
+const DEPTH_MAX = 2;
+
+const known = new WeakMap<Routine, WeakMap<object, string[]>>();
+
+const VALUES_MAX = 10_000; // that are compared, nearest first
+/** The paths of the properties that mark a framework's context, and of those that have the program's data. */
+const CONTEXTS: readonly { marks: string[]; data: string[] }[] = [
+  { marks: ['isToolApproved'], data: ['context'] }, // the Agents SDK
+  { marks: ['toolCall'], data: ['context', 'configurable'] }, // LangChain
+  { marks: ['configurable'], data: ['context', 'configurable'] }, // LangGraph
+  { marks: ['toolCallId'], data: ['experimental_context', 'context'] }, // AI SDK 6 and 7
+  { marks: ['requestContext.get', 'requestContext.entries'], data: ['requestContext', 'workflow.state'] }, // Mastra
+  { marks: ['invocationContext', 'actions.stateDelta'], data: ['actions'] }, // ADK collects a call's changes there
+  { marks: ['toolUse', 'agent.appState.getAll'], data: ['agent.appState', 'invocationState'] }, // Strands
+  { marks: ['requestId', 'sendNotification', 'sendRequest'], data: [] }, // MCP 1
+  { marks: ['mcpReq.signal'], data: [] }, // MCP 2
+];
+/** Returns the program's data in a store that hides it, or that the framework also writes to. */
+const VIEWS: Readonly<Record<string, (store: unknown) => unknown>> = {
+  requestContext: (store) => [...(store as Map<string, unknown>).entries()].filter(([key]) => !/^_*mastra/i.test(key)),
+  'agent.appState': (store) => (store as { getAll(): unknown }).getAll(),
+};
+/** The start of a function with at most one parameter: a name, or a flat pattern without defaults. */
+const ONE_PARAMETER = /^(async\s+)?([\w$]+\s*=>|(function\s+)?[\w$]*\s*\(\s*([\w$]*|\{[\w$\s,:]*\})[\s,]*\))/;
 
 export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]> {
   /** The name in the history. */
@@ -78,19 +105,6 @@ type Restored<T> = 0 extends 1 & T
 
 /** The type of a step's result after it was recorded: `T`, with `NotStorable` for a part such as a method. */
 export type StepResult<T> = T extends unknown ? ([Restored<T>] extends [T] ? T : Restored<T>) : never;
-
-export interface ReceiveMessageOptions {
-  /** The maximum wait, up to 365 days. Use 0 to poll. By default, there is no limit. */
-  timeout?: Duration | undefined;
-}
-
-export interface ReceiveTopicOptions extends ReceiveMessageOptions {
-  /**
-   * Closes the topic if the wait ends without a message, so that a later `Job.send` throws `ConflictError` instead of
-   * staying unread. The wait also takes a message that was sent after its timeout.
-   */
-  close?: boolean | undefined;
-}
 
 export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFunction {
   checkFunction(fn, 'step');
@@ -174,6 +188,148 @@ function checkErrors(given: readonly ErrorClass[]): readonly ErrorClass[] {
   throw new ConfigError(`errors: must be an array of error classes with different names, not ${show(given)}`);
 }
 
+// ------------------------------------------------------------------ traits
+//
+// The traits of a call are hashes of the strings in the objects that its identity omits.
+
+/** An object keeps the traits of its first call in a routine, because a replay skips the steps that change it. */
+function traitsIn(routine: Routine, values: readonly unknown[]): Traits {
+  const traitsOnce = (value: unknown): string[] => {
+    if (typeof value !== 'object' || value === null) return traitsOf(value);
+    return known.getOrInsertComputed(routine, () => new WeakMap()).getOrInsertComputed(value, traitsOf);
+  };
+  return new Set(values.flatMap(traitsOnce));
+}
+
+function traitsOf(value: unknown): string[] {
+  return [...stringsIn(value).take(TRAITS_MAX)].map((each) => hashArguments(each).slice(0, 8));
+}
+
+/** Yields each string with its path. Numbers are left out, because many are counters. */
+function* stringsIn(root: unknown): Generator<[string, string]> {
+  const pending = [{ path: '', value: root, depth: 0 }];
+  for (const { path, value, depth } of pending) {
+    if (typeof value === 'string') yield [path, value];
+    if (typeof value !== 'object' || value === null || ArrayBuffer.isView(value) || depth === DEPTH_MAX) continue;
+    for (const name of Object.keys(value).slice(0, MEMBERS_MAX)) {
+      const member: unknown = Object.getOwnPropertyDescriptor(value, name)?.value; // a getter could have effects
+      pending.push({ path: `${path}.${name}`, value: member, depth: depth + 1 });
+    }
+  }
+}
+
+// ------------------------------------------------------------------ the context of an agent framework
+//
+// A framework passes a context to a tool after its input. That identifies no step, and must not change in one.
+
+/**
+ * Returns the arguments that identify a step's call, and their hash. Throws `ConfigError`.
+ *
+ * A second argument that is plain data may be the caller's, so it counts unless it has LangChain's `recursionLimit` too.
+ * SDK 0.2.0 counted even that one, so it does if the history has the resulting hash. One that is no plain data is left
+ * out if it is a known context, or if the function cannot read it.
+ */
+function identifyCall(
+  fn: AnyFunction,
+  args: readonly unknown[],
+  isRecorded: (id: string) => boolean,
+): { id: string; given: readonly unknown[] } {
+  const hasContext = isContext(args[1]);
+  let given = keyArguments(args);
+  try {
+    const id = hashArguments(given);
+    if (!(hasContext && 'recursionLimit' in (args[1] as object)) || isRecorded(id)) return { id, given };
+  } catch (error) {
+    if (!(error instanceof ConfigError)) throw error;
+  }
+  if (hasContext || readsOnlyInput(fn)) given = args.slice(0, 1);
+  return { id: hashArguments(given, WITH_TIMES), given };
+}
+
+/**
+ * Returns whether a function cannot read its further arguments, so that they neither affect its result nor change in it.
+ * Its `length` does not show that, because it omits defaults and rest parameters, and a wrapper may have copied it.
+ */
+function readsOnlyInput(fn: AnyFunction): boolean {
+  const source = Function.prototype.toString.call(fn);
+  return ONE_PARAMETER.test(source) && !/\barguments\b|\[native code]/.test(source);
+}
+
+function isContext(value: unknown): boolean {
+  return dataPaths(value) !== undefined;
+}
+
+/** Returns the program's data in a framework's context, or nothing for any other value. */
+function dataOf(context: unknown): unknown[] {
+  return (dataPaths(context) ?? []).map((path) => readData(context, path));
+}
+
+/** Runs the function of a step, and warns if the data of its context differs afterwards. */
+async function warningOfChanges<T>(
+  session: Session,
+  step: string,
+  [, context]: unknown[],
+  run: () => Promise<T>,
+): Promise<T> {
+  const read = (path: string): unknown[] => snapshot(readData(context, path));
+  const watched = (dataPaths(context) ?? []).map((path) => [path, read(path)] as const);
+  const result = await run();
+  for (const [path, before] of watched) {
+    const after = read(path);
+    if (before.length === after.length && before.every((value, at) => Object.is(value, after[at]))) continue;
+    session.warnOnce(
+      `the agent's ${path} has changed while step '${step}' ran. A replay skips the step, so it loses a change that ` +
+        'the step has made. Return the value from the step, and assign it in a tool that calls the step.',
+    );
+  }
+  return result;
+}
+
+/** Returns the plain data in a value, breadth first. The state of a nested object, such as a client, changes with each use. */
+function snapshot(root: unknown): unknown[] {
+  const values = [root];
+  for (const [at, value] of values.entries()) {
+    if (!isObject(value)) continue;
+    values[at] = Object.getPrototypeOf(value);
+    for (const member of membersOf(value, at === 0)) if (values.push(member) > VALUES_MAX) return values.slice(0, at);
+  }
+  return values;
+}
+
+function* membersOf(value: object, isRoot: boolean): Generator<unknown> {
+  if (Array.isArray(value) || value instanceof Set || value instanceof Map) yield* value as Iterable<unknown>;
+  else if (isRoot || isPlainObject(value)) {
+    for (const [name, each] of Object.entries(Object.getOwnPropertyDescriptors(value))) {
+      if (!name.startsWith('_')) yield* [name, each.value]; // a getter may return a new value every time
+    }
+  }
+}
+
+function readData(context: unknown, path: string): unknown {
+  const data = follow(context, path.split('.'));
+  return VIEWS[path]?.(data) ?? data;
+}
+
+/** Returns the paths of the program's data in a framework's context, or `undefined` for any other value. */
+function dataPaths(value: unknown): string[] | undefined {
+  const has = (path: string): boolean => {
+    const names = path.split('.');
+    const owner = follow(value, names.slice(0, -1));
+    return isObject(owner) && names.at(-1)! in owner;
+  };
+  return CONTEXTS.find(({ marks }) => marks.every(has))?.data;
+}
+
+function follow(root: unknown, names: readonly string[]): unknown {
+  return names.reduce((value, name): unknown => (isObject(value) ? Reflect.get(value, name) : undefined), root);
+}
+
+function isObject(value: unknown): value is object {
+  return typeof value === 'object' && value !== null;
+}
+
+// ------------------------------------------------------------------ the job and its messages
+
 export function jobVersion(): number {
   const execution = routines.getStore()?.execution;
   if (execution === undefined) {
@@ -191,6 +347,19 @@ export function jobVersion(): number {
 export function jobStartedAt(): Date {
   const startedAtMs = routines.getStore()?.execution.store.startedAtMs() ?? fakeRoutine()?.execution.startedAtMs;
   return new Date(startedAtMs ?? Date.now());
+}
+
+export interface ReceiveMessageOptions {
+  /** The maximum wait, up to 365 days. Use 0 to poll. By default, there is no limit. */
+  timeout?: Duration | undefined;
+}
+
+export interface ReceiveTopicOptions extends ReceiveMessageOptions {
+  /**
+   * Closes the topic if the wait ends without a message, so that a later `Job.send` throws `ConflictError` instead of
+   * staying unread. The wait also takes a message that was sent after its timeout.
+   */
+  close?: boolean | undefined;
 }
 
 export function receive(topic: string, options: ReceiveTopicOptions): Promise<unknown> {

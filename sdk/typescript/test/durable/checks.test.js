@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { AuthError, context, jobVersion, receive, reportCost, RetryLater, step } from 'runstate-cluster-sdk';
-import { NO_MODEL_CALL } from '../../dist/durable/warnings/divergence.js';
+import { NO_MODEL_CALL } from '../../dist/durable/history/divergence.js';
 import { forever } from '../queues/helpers.js';
 import { withSteadyClock } from '../support/clocks.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';

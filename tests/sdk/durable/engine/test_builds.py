@@ -6,7 +6,6 @@ import pytest
 
 import runstate
 from runstate import ConfigError, TaskFailedError, step
-from runstate.durable.state import step_names
 from runstate.testing import server
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.durable.test_steps import finish, pause
@@ -139,8 +138,8 @@ def test_hook_does_not_run_under_code_that_has_renamed_a_step(shop, name, monkey
     released = []
 
     def deploy(build, step_name):
-        monkeypatch.setattr(step_names, "_defined", {})  # as in a new process
-        monkeypatch.setattr(step_names, "RUNNING", set())
+        monkeypatch.setattr("runstate.durable.state.builds._defined", {})  # as in a new process
+        monkeypatch.setattr("runstate.durable.state.builds.RUNNING", set())
         reserve = step(lambda: "seat 7", name=step_name)
 
         def book(_):

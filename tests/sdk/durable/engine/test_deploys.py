@@ -8,8 +8,8 @@ import pytest
 
 import runstate
 from runstate import ConfigError, TaskFailedError, step
+from runstate.durable.history.divergence import NO_MODEL_CALL
 from runstate.durable.state import identity
-from runstate.durable.warnings.divergence import NO_MODEL_CALL
 from tests.sdk.durable.scene import PATIENT, STUCK, opening, wait_for
 from tests.sdk.durable.test_steps import finish, pause
 

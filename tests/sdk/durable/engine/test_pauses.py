@@ -14,7 +14,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
 from runstate.durable.history.store import Store
-from runstate.durable.other_jobs import job_waits, pauses
+from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.routines import ROUTINE, JobWait
 from runstate.queues.gather.gather_group import Group
@@ -213,7 +213,7 @@ def test_the_last_job_to_join_a_cycle_gets_a_deadlock_error(scene):
 
 
 def test_a_lead_that_keeps_its_worker_says_why_once(scene, agents, monkeypatch, caplog):
-    monkeypatch.setattr(pauses, "HINT_SECONDS", 0)
+    monkeypatch.setattr(job_waits, "HINT_SECONDS", 0)
     scene.start(lambda: agents.queue.agather(["slow"]))
     with serving(scene.client):
         wait_for(lambda: "set pause_after=" in caplog.text)
@@ -343,7 +343,7 @@ def test_a_shutdown_beside_a_step_that_waits_is_not_reported_as_an_error(scene, 
         wait_for(lambda: agents.started)
         stop.set()
         wait_for(lambda: executions and executions[0].end.interrupt)
-        time.sleep(10 * pauses.MESSAGE_POLL_SECONDS)
+        time.sleep(10 * job_waits.MESSAGE_POLL_SECONDS)
         agents.released.add("slow")
     assert scene.job.status().state == "waiting"
     assert not caplog.messages

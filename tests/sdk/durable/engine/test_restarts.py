@@ -8,7 +8,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, step
-from runstate.durable import attempt as handlers
+from runstate.durable import attempt
 from runstate.durable.state import restarts
 from tests.sdk.durable.scene import until
 from tests.sdk.support.workers import serving
@@ -97,7 +97,7 @@ def test_idle_restarts_back_off_warn_and_use_an_attempt(scene, monkeypatch, capl
         scene.effects.append(runstate.context().attempt)
         raise ValueError("the report is too short")
 
-    monkeypatch.setattr(handlers, "after_error", restart_after_error)
+    monkeypatch.setattr(attempt, "after_error", restart_after_error)
     monkeypatch.setattr(restarts, "DELAYS_SECONDS", (0, 0, 0.01))
     assert "restarted 3 times without adding to its history, most recently because of a bug" in scene.run(
         lead, attempts=2
@@ -114,7 +114,7 @@ def test_a_restart_after_progress_is_not_counted(scene, monkeypatch, caplog):
         if len(scene.effects) < 8:
             raise ValueError("not yet")
 
-    monkeypatch.setattr(handlers, "after_error", restart_after_error)
+    monkeypatch.setattr(attempt, "after_error", restart_after_error)
     monkeypatch.setattr(restarts, "DELAYS_SECONDS", (0,))
     assert scene.run(lead, attempts=1) is None
     assert not caplog.messages

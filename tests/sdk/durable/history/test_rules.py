@@ -8,7 +8,7 @@ import pytest
 
 from runstate.durable.history import exceptions, store, upcast
 from runstate.durable.history.rules import History, Record, Replay
-from runstate.durable.state.step_keys import step_key
+from runstate.durable.step import step_key
 from runstate.llm.adapters.recording.recorded_form import EarlierRequests, identify, replayed_headers, secrets_of
 from runstate.llm.adapters.recording.replay import without_stale_thinking
 from tests.sdk.support.fixtures import cases

@@ -26,7 +26,7 @@ from tests.sdk.support.workers import serving
 @pytest.fixture
 def warned(caplog, monkeypatch):
     monkeypatch.setattr("runstate._core.runtime.reporting._reported", set())
-    monkeypatch.setattr("runstate.durable.warnings.tools._declared", set())
+    monkeypatch.setattr("runstate.durable.warnings._declared", set())
     return lambda: [each.message for each in caplog.records if each.levelno >= logging.WARNING]
 
 
@@ -348,7 +348,7 @@ def test_embeddings_are_recorded_only_outside_steps(scene, warned):
     [
         (None, None, 2),
         ("runstate.llm.adapters.exchanges.is_step_embedding", lambda *_: False, 2),
-        ("runstate.durable.history.embeddings.STEP_BYTES_MAX", 100, 3),
+        ("runstate.durable.history.facts.STEP_BYTES_MAX", 100, 3),
         ("runstate.durable.history.store.Store.is_half_full", True, 4),
     ],
     ids=["today", "as by 0.2.0", "beyond the limit", "half full"],

@@ -14,8 +14,8 @@ from itertools import takewhile
 from typing import Any
 
 from runstate._core.identity.keys import canonical_json
+from runstate.durable.history.divergence import ALL_MESSAGES
 from runstate.durable.history.exceptions import redact
-from runstate.durable.warnings.divergence import ALL_MESSAGES
 from runstate.llm.formats import FORMATS, rate_limits
 from runstate.llm.formats.base import Conversation
 from runstate.llm.formats.fields import Json, objects_at, text_at

@@ -28,15 +28,15 @@ from runstate._core.runtime.signals import Flag
 from runstate._core.runtime.threads import in_a_loop
 from runstate.durable.engine import gate, turns
 from runstate.durable.engine.calls import DurableCall, run_blocking
+from runstate.durable.engine.failures import ends_attempt
 from runstate.durable.engine.gate import UNREAD_SECONDS
 from runstate.durable.history import exceptions
+from runstate.durable.history.divergence import Made
 from runstate.durable.history.rules import Record
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.restarts import Restart
 from runstate.durable.state.routines import Execution, Routine, outside_history
-from runstate.durable.tries import ends_attempt
-from runstate.durable.warnings.divergence import Made
-from runstate.durable.warnings.tools import explain_tools
+from runstate.durable.warnings import explain_tools
 from runstate.errors import LeaseLostError, NonRetryableError, StoppedError
 from runstate.llm import requests
 from runstate.llm.accounts.accounting import Ticket

@@ -11,14 +11,13 @@ import { whenAborted } from '../../core/runtime/signals.js';
 import { timings } from '../../core/runtime/timings.js';
 import { RetryLater } from '../../core/work/delays.js';
 import { regions } from '../../core/work/regions.js';
+import { describe } from '../history/divergence.js';
 import { HANDLER, type HistoryRecord } from '../history/rules.js';
 import { Phase } from '../state/attempt-end.js';
 import { LEFT_BEHIND, Restart } from '../state/restarts.js';
 import { deferredSlots, type NotedCall, OTHER_JOBS, type Routine, THROWN } from '../state/routines.js';
-import { describe } from '../warnings/divergence.js';
-import { openStart } from './overtaking.js';
-import { discardDoubted } from './passing-errors.js';
-import { stopChecking, waitForTurn } from './turns.js';
+import { discardDoubted } from './failures.js';
+import { openStart, stopChecking, waitForTurn } from './turns.js';
 
 const SPREAD_MS = 100; // that an error may take to end its routine
 

@@ -1,17 +1,20 @@
-/**
- * Keeps what the calls of `once`, `emit`, `sleep` and `child` have returned, so that a replay gets the same.
- *
- * These are notes, for which no replay waits. As steps, they would make a job diverge that reports its progress by the
- * clock, block in the loop over a model's stream, and make the responses before them final.
- */
+/** What a routine keeps in notes, for which no replay waits: facts, the homes of calls, and embeddings. */
 
 import { hashArguments } from '../../core/identity/keys.js';
 import { parse, toJson } from '../../core/runtime/json.js';
-import { Homes } from './homes.js';
 import { HANDLER } from './rules.js';
 import type { Store } from './store.js';
 
-/** The facts of one pass through a routine. Writes throw `NonRetryableError`. */
+const STEP_BYTES_MAX = 2 << 20; // of embeddings
+
+/**
+ * Keeps what the calls of `once`, `emit`, `sleep` and `child` have returned, so that a replay gets the same.
+ *
+ * As steps, they would make a job diverge that reports its progress by the clock, block in the loop over a model's
+ * stream, and make the responses before them final.
+ *
+ * An instance serves one pass through a routine. Writes throw `NonRetryableError`.
+ */
 export class Facts {
   readonly #counts = new Map<string, number>();
   readonly #recorded: Map<string, string>;
@@ -86,5 +89,91 @@ export class Facts {
     if (this.#unwritten.size === 0) return;
     this.store.appendNote(this.routine, { facts: Object.fromEntries(this.#unwritten) });
     this.#unwritten.clear();
+  }
+}
+
+/**
+ * Gives a call in a child run without a key the child that it had before: its *home*.
+ *
+ * Equal calls of `child` get their keys in the order of their arrival, so parallel branches can swap children in a
+ * replay. The cluster keeps `once` results, timers and the keys of jobs by run, so their work would then be repeated.
+ *
+ * An instance has the children of one kind in which a routine has made one call. Each is the JSON of its path.
+ */
+class Homes {
+  /** Those of all passes. */
+  readonly known: Set<string>;
+  readonly #free: Set<string>;
+  /** By the child that the caller has in this pass. */
+  readonly #homes = new Map<string, string>();
+  /** The reverse. */
+  readonly #callers = new Map<string, string>();
+
+  constructor(recorded: Iterable<string>) {
+    this.known = new Set(recorded);
+    this.#free = new Set(this.known);
+  }
+
+  /** Returns the home of a child's call. No two children get the same, and each gets its own if it can. */
+  assign(child: string): string {
+    return this.#homes.getOrInsertComputed(child, () => {
+      let home = this.#free.has(child) ? child : (this.#free.values().next().value ?? child);
+      while (this.#callers.has(home)) home = this.#callers.get(home)!; // whoever has taken it has left another
+      this.#free.delete(home);
+      this.#callers.set(home, child);
+      return home;
+    });
+  }
+}
+
+export interface KeptResponse {
+  /** The hash of its request. */
+  request: string;
+  status: number;
+  headers: Record<string, string>;
+  content: string;
+}
+
+/**
+ * Keeps the embeddings of an unfinished step, because providers return slightly different vectors for one text.
+ *
+ * Recording all of them would fill the history. They matter only to a replay of the step, so they are written just
+ * before a nested step or wait, and discarded once the step has succeeded.
+ */
+export class Embeddings {
+  readonly #recorded: KeptResponse[];
+  readonly #unwritten: KeptResponse[] = [];
+  #bytes: number;
+
+  constructor(
+    private readonly store: Store,
+    private readonly step: number,
+  ) {
+    this.#recorded = store.history.notesIn(step, 'embeddings').flatMap(({ body }) => body.embeddings as KeptResponse[]);
+    this.#bytes = this.#recorded.reduce((sum, { content }) => sum + content.length, 0);
+  }
+
+  /** Returns the next recorded response to a request. */
+  take(request: string): KeptResponse | undefined {
+    const at = this.#recorded.findIndex((each) => each.request === request);
+    return at < 0 ? undefined : this.#recorded.splice(at, 1)[0];
+  }
+
+  /** Holds a live response in memory, unless it exceeds the step's limit. */
+  keep(response: KeptResponse): void {
+    if (this.#bytes + response.content.length > STEP_BYTES_MAX) return;
+    this.#bytes += response.content.length;
+    this.#unwritten.push(response);
+  }
+
+  /** Records the held responses. The next record is written after them and fails with them, so the caller need not wait. */
+  write(): void {
+    if (this.#unwritten.length === 0 || this.store.isHalfFull) return;
+    this.store.append({ kind: 'note', parent: this.step }, { embeddings: this.#unwritten.splice(0) }).catch(() => {});
+  }
+
+  /** Frees their room in the history. */
+  discard(): void {
+    this.store.discard(this.store.history.notesIn(this.step, 'embeddings'));
   }
 }

@@ -10,7 +10,6 @@ import { isTransient } from '../../codes.js';
 import type { Reference } from '../../core/values/payloads.js';
 import { TimeoutError } from '../../errors.js';
 import { type Description, rebuild } from './exceptions.js';
-import { Guesses, promoteClosest, type Traits } from './ties.js';
 import type { Types } from './values.js';
 
 /** The format in which every history is written. A worker skips the jobs whose histories have a later one. */
@@ -525,4 +524,71 @@ export class Replay {
     for (const record of this.#due.values()) if (record.number > after && isStart(record)) return record;
     return undefined;
   }
+}
+
+// ------------------------------------------------------------------ ties
+//
+// Parallel branches can reach equal steps on different objects in another order. So a start has *traits*: hashes of the
+// strings in the objects that its identity omits. `sdk/fixtures/ties.json` specifies their use.
+//
+// They only break ties. In the identity, a token or a host name would make every replay diverge. Refusing equal steps
+// on different objects would fail the programs that start them in a fixed order.
+
+export type Traits = ReadonlySet<string>;
+
+/**
+ * Moves the start that fits a call best to the call's occurrence. The others keep their order.
+ *
+ * A later start fits better if it has all traits that the earlier one shares with the call, and more. Only those of one
+ * attempt compete, because a string such as the worker's host name would favour another attempt's.
+ */
+function promoteClosest(
+  starts: Map<string, HistoryRecord>,
+  identity: string,
+  occurrence: number,
+  traits: Traits,
+): void {
+  const keyAt = (offset: number): string => `${identity}#${occurrence + offset}`;
+  const first = starts.get(keyAt(0));
+  if (first?.body.traits === undefined || traits.isSubsetOf(recordedIn(first))) return;
+  const rivals: HistoryRecord[] = [];
+  while (starts.has(keyAt(rivals.length))) rivals.push(starts.get(keyAt(rivals.length))!);
+  const shared = (start: HistoryRecord): Traits => traits.intersection(recordedIn(start));
+  let best = first;
+  for (const rival of rivals) {
+    if (rival.body.traitsAfter === first.body.traitsAfter && exceeds(shared(rival), shared(best))) best = rival;
+  }
+  [best, ...rivals.filter((rival) => rival !== best)].forEach((start, offset) => starts.set(keyAt(offset), start));
+}
+
+/** The starts that one pass has given to calls which lack some of their traits. */
+export class Guesses {
+  readonly #byIdentity = new Map<string, { recorded: Traits; shared: Traits }[]>();
+
+  note(identity: string, traits: Traits, start: HistoryRecord | undefined): void {
+    const recorded = recordedIn(start);
+    if (recorded.isSubsetOf(traits)) return;
+    this.#byIdentity.getOrInsert(identity, []).push({ recorded, shared: recorded.intersection(traits) });
+  }
+
+  /**
+   * Returns whether one of them fits a call better than the call that has got it, and than the call's own start.
+   *
+   * That happens if the other call's branch had not reached the step when an earlier attempt ended.
+   */
+  isRefutedBy(identity: string, traits: Traits, start: HistoryRecord | undefined): boolean {
+    const own = traits.intersection(recordedIn(start));
+    return (this.#byIdentity.get(identity) ?? []).some(({ recorded, shared }) => {
+      const fit = recorded.intersection(traits);
+      return exceeds(fit, shared) && exceeds(fit, own);
+    });
+  }
+}
+
+function recordedIn(start: HistoryRecord | undefined): Traits {
+  return new Set(start?.body.traits);
+}
+
+function exceeds(more: Traits, fewer: Traits): boolean {
+  return more.size > fewer.size && more.isSupersetOf(fewer);
 }

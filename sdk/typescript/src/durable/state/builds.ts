@@ -3,13 +3,18 @@
 import type { Wire } from '../../core/transport/routes.js';
 import type { Verdict } from '../../core/work/verdicts.js';
 import { DivergedError } from '../../errors.js';
-import { HANDLER, type History } from '../history/rules.js';
-import type { Execution } from './routines.js';
+import { type Body, HANDLER, type History } from '../history/rules.js';
+import { type Execution, runningAttempts } from './routines.js';
 
 /** How many the cluster takes. */
 const BUILDS_MAX = 8;
 
 const writers = new WeakMap<object, (string | undefined)[]>();
+
+const NAMES_MAX = 10_000; // a program may compute the names of its steps
+
+/** By name, whether that was outside any job, so that the same code always defines it. */
+export const definedSteps = new Map<string, boolean>();
 
 /** Marks an error about data outside the job's history, which other builds may be able to use. Returns it. */
 export function writtenBy(error: Error, builds: (string | undefined)[]): Error {
@@ -67,4 +72,22 @@ function isInReplay({ replays, store }: Execution): boolean {
     const replay = replays.get(number);
     return replay === undefined || replay.awaited !== undefined;
   });
+}
+
+// ------------------------------------------------------------------ renamed steps
+//
+// A process knows which steps it defines, so that a failure hook can notice one that a deploy has renamed.
+
+export function defineStep(name: string): void {
+  if (definedSteps.size < NAMES_MAX) definedSteps.getOrInsert(name, runningAttempts.size === 0);
+}
+
+/** Returns the fields of a step's start that `isGone` needs. */
+export function startFields({ settings }: Execution, name: string): Body {
+  return settings.hasUndo && definedSteps.get(name) ? { isStatic: true } : {};
+}
+
+/** Returns whether only other code than this can have recorded a step, given the body of its start. */
+export function isGone(name: string, start: Body): boolean {
+  return 'isStatic' in start && !definedSteps.has(name);
 }

@@ -1,14 +1,20 @@
-/** Finds the version and the ID under which a job began. Its calls may depend on both, so each record repeats them. */
+/**
+ * Opens a job's history, and finds the version and the ID under which the job began.
+ *
+ * Its calls may depend on both, so each record repeats them.
+ */
 
+import type { Wire } from '../../core/transport/routes.js';
 import type { Task } from '../../core/waits/tasks.js';
 import { RetryLater } from '../../core/work/delays.js';
 import type { JobContext } from '../../core/work/job-context.js';
 import { NotFoundError } from '../../errors.js';
-import type { Body } from '../history/rules.js';
+import { JobStream } from '../../streams/job-streams.js';
+import { Outbox } from '../../streams/outbox.js';
+import { type Body, HANDLER } from '../history/rules.js';
 import type { Store } from '../history/store.js';
 import { takeRestartCount } from './restarts.js';
 import type { Execution } from './routines.js';
-import { attachStream, resumeStream } from './streaming.js';
 
 const LATER_VERSION_SECONDS = 5; // for which a worker first postpones a job that it cannot run
 const LATER_VERSION_SECONDS_MAX = 300;
@@ -20,7 +26,12 @@ const nextDelays = new Map<string, number>(); // in seconds, by client and job, 
 /** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
 export async function openHistory(execution: Execution): Promise<void> {
   const { job, store, settings } = execution;
-  if (settings.stream) attachStream(execution, settings.stream);
+  if (settings.stream) {
+    // This precedes the history's first write, because one without a stream marks the stream as incomplete.
+    job.streams = true;
+    store.stream = new JobStream(new Outbox(job.delivery, store.keepMs), settings.stream);
+    job.delivery.beforeOutcome = () => store.sendPieces();
+  }
   await store.load();
   job.origin = store.origin;
   const needed = chooseVersion(job, store, settings.version);
@@ -83,6 +94,33 @@ async function traceBack(job: JobContext, store: Store, generation: number): Pro
   }
   return task;
 }
+
+/** Resets the parts whose calls will be repeated. Call this after the history has been read. */
+async function resumeStream(execution: Execution): Promise<void> {
+  const { stream, history } = execution.store;
+  if (stream === undefined) return;
+  stream.showsEveryCall = execution.store.origin.streamsEveryCall;
+  const pieces = await readOwnPieces(execution); // a job that a shutdown has returned looks like a new one
+  const recorded = new Map(history.recordsWith('streamPart').map(({ body, failed }) => [body.streamPart, failed]));
+  const routines = new Set([HANDLER, ...history.recordsWith('key').map(({ number }) => number)]);
+  stream.resume(pieces, recorded, routines);
+  if (pieces.length === 0 || execution.job.delivery.message.retryOf) stream.outbox.open();
+}
+
+/** Returns the job's own pieces. An imported job has none, and its page has an error instead. */
+async function readOwnPieces({ job, store }: Execution): Promise<Wire<'PieceView'>[]> {
+  const position: Wire<'StreamPosition'> = { taskId: job.taskId!, own: true, include: ['reasoning', 'tools', 'ends'] };
+  const read: Wire<'PieceView'>[][] = [];
+  for (;;) {
+    const { pages } = await store.retry(() => job.space.read('POST /streams/read', { body: { streams: [position] } }));
+    const [page] = pages;
+    read.push(page?.pieces ?? []);
+    if (!page?.more) return read.flat();
+    position.after = page.cursor;
+  }
+}
+
+// ------------------------------------------------------------------ trying other versions
 
 /**
  * Returns the note with which a diverged job starts again, or `undefined` if it must fail.

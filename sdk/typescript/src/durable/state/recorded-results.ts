@@ -11,7 +11,7 @@ import { failedJobIds } from '../../core/work/verdicts.js';
 import type { Description } from '../history/exceptions.js';
 import { type Body, type HistoryRecord, placeOf, type Replay, takesTurn, timeoutsOf } from '../history/rules.js';
 import type { Store } from '../history/store.js';
-import { Gaps } from './gaps.js';
+import { Gaps } from './upcast-waits.js';
 
 const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a replay repeats
 

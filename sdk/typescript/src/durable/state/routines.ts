@@ -7,15 +7,14 @@ import { abortable, LinkedController, onAbort, withController } from '../../core
 import type { JobContext } from '../../core/work/job-context.js';
 import { Refusals } from '../../core/work/refusals.js';
 import { type Interrupted, type Region, regions } from '../../core/work/regions.js';
-import { isRunstateError, NonRetryableError } from '../../errors.js';
+import { markFinal } from '../../core/work/verdicts.js';
+import { ConfigError, isRunstateError, NonRetryableError } from '../../errors.js';
 import type { Choice } from '../../streams/choices.js';
-import { Embeddings } from '../history/embeddings.js';
-import { Facts } from '../history/facts.js';
+import { digest, type Made, type Unmatched } from '../history/divergence.js';
+import { Embeddings, Facts } from '../history/facts.js';
 import { type Body, HANDLER, type HistoryRecord, Replay } from '../history/rules.js';
 import type { Companion, Fields, Store } from '../history/store.js';
-import { DateWatch } from '../warnings/dates.js';
-import { digest, type Made, type Unmatched } from '../warnings/divergence.js';
-import { explainTools, ToolWatch } from '../warnings/tools.js';
+import { DateWatch, explainTools, ToolWatch } from '../warnings.js';
 import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
 import type { Restored } from './changed-arguments.js';
 import { RecordedResults } from './recorded-results.js';
@@ -31,6 +30,7 @@ export const routines = callStorage<Routine>();
 export const deferredSlots = callStorage<readonly (() => Promise<void>)[]>();
 /** The attempts of this process that are not closed yet. */
 export const runningAttempts = new Set<Execution>();
+export const THROWN: ReadonlySet<State> = new Set(['threw', 'failed']);
 
 /** Runs `task` so that its calls are not recorded. */
 export function outsideHistory<T>(task: () => T): T {
@@ -59,6 +59,16 @@ export function keepingBusy<T>(name: string | undefined, call: Promise<T>, { isP
     );
   });
   return call.finally(cancelWarning);
+}
+
+/**
+ * Returns an error that fails the caller's job without a retry.
+ *
+ * A durable job fails even if its framework hides the error, or passes it only to the model.
+ */
+export function failingJob(message: string): ConfigError {
+  routines.getStore()?.execution.end.stop(new NonRetryableError(message));
+  return markFinal(new ConfigError(message));
 }
 
 /** What the handler must reach in a replay check: the last record of its history, or its result. */
@@ -139,7 +149,6 @@ export interface NotedCall extends Made {
  * There is no state "left", because an interrupt leaves a `Region`, of which a routine can have several.
  */
 export type State = 'running' | 'returned' | 'threw' | 'failed';
-export const THROWN: ReadonlySet<State> = new Set(['threw', 'failed']);
 
 /** The durable part of an `Attempt`, which all its routines share. */
 export class Execution {

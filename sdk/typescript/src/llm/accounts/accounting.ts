@@ -7,9 +7,9 @@ import { formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.j
 import type { Space } from '../../core/session/space.js';
 import { noteRefusal } from '../../core/work/context.js';
 import { currentJob } from '../../core/work/job-context.js';
+import { idleMeters } from '../../durable/attempt.js';
 import { HANDLER } from '../../durable/history/rules.js';
 import { routines } from '../../durable/state/routines.js';
-import { idleMeters } from '../../durable/warnings/idle-meters.js';
 import { BudgetExceededError, ConfigError, NotFoundError } from '../../errors.js';
 import { type Hold, holdDeclared } from '../../limits/holds.js';
 import { checkBudgets } from '../../runs/owners.js';

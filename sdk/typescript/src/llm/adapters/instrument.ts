@@ -11,7 +11,7 @@ import { unescape } from 'node:querystring';
 import { buffer } from 'node:stream/consumers';
 import { callStorage } from '../../core/runtime/call-state.js';
 import { isChecking, refuseInCheck } from '../../core/runtime/checking.js';
-import { idleMeters } from '../../durable/warnings/idle-meters.js';
+import { idleMeters } from '../../durable/attempt.js';
 import { ConfigError } from '../../errors.js';
 import { hasJobOrRun } from '../../runs/run.js';
 import type { Accountant } from '../accounts/accounting.js';

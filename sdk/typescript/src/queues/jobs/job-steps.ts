@@ -6,9 +6,8 @@ import type { Wire } from '../../core/transport/routes.js';
 import { unpack } from '../../core/values/payloads.js';
 import { readContents, type StepContent } from '../../durable/history/content.js';
 import { decode, readPages } from '../../durable/history/store.js';
-import { writtenBy } from '../../durable/state/builds.js';
-import { stepKey } from '../../durable/state/step-keys.js';
-import { isGone } from '../../durable/state/step-names.js';
+import { isGone, writtenBy } from '../../durable/state/builds.js';
+import { stepKey } from '../../durable/step.js';
 import { AuthError, DivergedError } from '../../errors.js';
 
 /** A model call, a step or a wait of a durable job. */

@@ -21,11 +21,10 @@ import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../
 import { interruptible } from '../../core/work/regions.js';
 import type { TraceFields } from '../../core/work/tracing.js';
 import { writePrepared } from '../../durable/engine/stored-values.js';
-import type { Child } from '../../durable/other-jobs/children.js';
-import { watchingOwnTimer } from '../../durable/other-jobs/own-timers.js';
-import { endingOf } from '../../durable/other-jobs/recorded-call.js';
-import type { QuestionFields } from '../../durable/questions.js';
+import { watchingOwnTimer } from '../../durable/other-jobs/job-waits.js';
+import { type Child, endingOf } from '../../durable/other-jobs/recorded-call.js';
 import { type JobWait, routines } from '../../durable/state/routines.js';
+import type { QuestionFields } from '../../durable/waits.js';
 import {
   ConfigError,
   type ErrorFields,

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { ask, NonRetryableError, step } from 'runstate-cluster-sdk';
-import { definedSteps } from '../../../dist/durable/state/step-names.js';
+import { definedSteps } from '../../../dist/durable/state/builds.js';
 import { eventually } from '../../support/server.js';
 import { test } from '../scene.js';
 

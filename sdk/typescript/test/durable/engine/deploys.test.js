@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { jobVersion, Meter, receive, step } from 'runstate-cluster-sdk';
-import { NO_MODEL_CALL } from '../../../dist/durable/warnings/divergence.js';
+import { NO_MODEL_CALL } from '../../../dist/durable/history/divergence.js';
 import { forever } from '../../queues/helpers.js';
 import { eventually } from '../../support/server.js';
 import { test } from '../scene.js';

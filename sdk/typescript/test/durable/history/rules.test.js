@@ -10,10 +10,10 @@ import {
 } from '../../../dist/llm/adapters/recording/recorded-form.js';
 import { withoutStaleThinking } from '../../../dist/llm/adapters/recording/replay.js';
 import * as exceptions from '../../../dist/durable/history/exceptions.js';
-import { backOff } from '../../../dist/durable/state/identity.js';
 import { History, Replay } from '../../../dist/durable/history/rules.js';
-import { stepKey } from '../../../dist/durable/state/step-keys.js';
 import { decode } from '../../../dist/durable/history/store.js';
+import { backOff } from '../../../dist/durable/state/identity.js';
+import { stepKey } from '../../../dist/durable/step.js';
 import { cases } from '../../support/fixtures.js';
 
 const number = (record) => record?.number ?? null;

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { jobStartedAt, receive, step } from 'runstate-cluster-sdk';
-import { spellings } from '../../../dist/durable/warnings/dates.js';
+import { spellings } from '../../../dist/durable/warnings.js';
 import { cases } from '../../support/fixtures.js';
 import { test } from '../scene.js';
 

@@ -8,7 +8,7 @@
 import { createHash } from 'node:crypto';
 import { canonicalJson } from '../../../core/identity/keys.js';
 import { redact } from '../../../core/runtime/log.js';
-import { ALL_MESSAGES } from '../../../durable/warnings/divergence.js';
+import { ALL_MESSAGES } from '../../../durable/history/divergence.js';
 import { type Json, objectsAt, textAt } from '../../formats/fields.js';
 import { FORMATS } from '../../formats/index.js';
 import { canonicalPieces, KnownItems } from '../../formats/items.js';

@@ -15,6 +15,7 @@ import { redact } from '../../../core/runtime/log.js';
 import { LinkedController, onAbort } from '../../../core/runtime/signals.js';
 import { regions } from '../../../core/work/regions.js';
 import { traceModelCall } from '../../../core/work/tracing.js';
+import { endsAttempt } from '../../../durable/engine/failures.js';
 import { live } from '../../../durable/engine/gate.js';
 import { play } from '../../../durable/engine/turns.js';
 import type { StoredSummary } from '../../../durable/history/content.js';
@@ -23,8 +24,7 @@ import type { Body, HistoryRecord, RequestMatch } from '../../../durable/history
 import { Phase } from '../../../durable/state/attempt-end.js';
 import { Restart } from '../../../durable/state/restarts.js';
 import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../../../durable/state/routines.js';
-import { endsAttempt } from '../../../durable/tries.js';
-import { explainTools } from '../../../durable/warnings/tools.js';
+import { explainTools } from '../../../durable/warnings.js';
 import { LeaseLostError, NonRetryableError, type RunstateError, StoppedError } from '../../../errors.js';
 import { unstreamed } from '../../../streams/choices.js';
 import type { Ticket } from '../../accounts/settlements.js';

@@ -1,32 +1,48 @@
-/** Replays or runs one step of a durable job. */
+/**
+ * The life of a step, from top to bottom.
+ *
+ * A call is matched with the history. If it has an outcome there, that returns in its turn. Otherwise the call passes the
+ * gate, records its start, tries its function until that succeeds or may not be tried again, and records the outcome.
+ */
 
 import { hashArguments, WITH_TIMES } from '../core/identity/keys.js';
 import { sleep } from '../core/runtime/clock.js';
 import { NotJson, parse, stringify, toJson } from '../core/runtime/json.js';
 import { describeError, redact } from '../core/runtime/log.js';
 import { RetryLater } from '../core/work/delays.js';
-import { regions } from '../core/work/regions.js';
-import { markFinal } from '../core/work/verdicts.js';
+import { routineRefusals } from '../core/work/refusals.js';
+import { Interrupted, type Region, regions } from '../core/work/regions.js';
+import { classify, markFinal } from '../core/work/verdicts.js';
 import { DivergedError, NonRetryableError } from '../errors.js';
-import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/failures.js';
+import {
+  afterError,
+  declineAfter,
+  endsAttempt,
+  findUnread,
+  forgetRestart,
+  isFinal,
+  reportUnread,
+  restartAfter,
+  undoPollsAfterEarlyError,
+  verdictOn,
+} from './engine/failures.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
 import { belongsInStore, storeResult } from './engine/stored-values.js';
-import { play } from './engine/turns.js';
-import { shorten } from './history/content.js';
+import { play, waitForTurn } from './engine/turns.js';
+import { failureText, shorten } from './history/content.js';
+import { describe as describeCall, type Made } from './history/divergence.js';
 import { describe, type Description, rebuild } from './history/exceptions.js';
-import type { Body, CallMatch, HistoryRecord } from './history/rules.js';
-import type { Traits } from './history/ties.js';
+import { type Body, type CallMatch, HANDLER, type HistoryRecord, type Traits } from './history/rules.js';
+import { LOGGED_CHARACTERS } from './history/store.js';
 import { recordValue, restoreValue } from './history/values.js';
 import { Phase } from './state/attempt-end.js';
+import { startFields } from './state/builds.js';
 import { type ChangedArguments, refuseChange } from './state/changed-arguments.js';
-import { type Execution, type NotedCall, Routine, THROWN } from './state/routines.js';
-import { keyFields, stepKey } from './state/step-keys.js';
-import { startFields } from './state/step-names.js';
-import { afterError, endsAttempt, isCutShort, isFinal, runFunction } from './tries.js';
-import { describe as describeCall, type Made } from './warnings/divergence.js';
+import { type Execution, type NotedCall, OTHER_JOBS, Routine, routines, THROWN } from './state/routines.js';
 
 const ARGUMENT_CHARACTERS = 100; // of one argument in a preview
 const PREVIEW_CHARACTERS = 500;
+const KEY_PREFIX_CHARACTERS = 22; // which leaves seven digits for the number
 
 /** One call of a step. */
 export interface Step {
@@ -90,40 +106,7 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   throw error;
 }
 
-/** Runs a step that has no outcome, and returns that. */
-export async function finishStep(
-  routine: Routine,
-  step: Step,
-  { key, start }: CallMatch,
-  call: NotedCall,
-): Promise<HistoryRecord> {
-  const traits = step.traits?.size ? { traits: [...step.traits], traitsAfter: routine.execution.store.lastLoaded } : {};
-  start ??= await routine.append(
-    { kind: 'step', name: step.name },
-    {
-      key,
-      parts: call.digests,
-      ...keyFields(routine, key),
-      ...startFields(routine.execution, step.name),
-      ...traits,
-      arguments: preview(step, routine.execution),
-    },
-  );
-  if (step.isObsolete)
-    return routine.append({ kind: 'outcome', name: step.name, ends: start.number }, { value: 'null' });
-  return tryStep(routine, step, start, 1);
-}
-
-/** Returns the start of each argument that identifies a step. It redacts first, or a cut secret would not be found. */
-function preview({ key, parts }: Step, { store, secrets }: Execution): string | undefined {
-  if (store.keepMs === undefined) return undefined;
-  const shown = Object.entries(key === undefined ? (parts?.() ?? {}) : { key })
-    .filter(([, value]) => value !== undefined)
-    .map(
-      ([name, value]) => `${name}=${shorten(redact(stringify(value, name, WITH_TIMES), secrets), ARGUMENT_CHARACTERS)}`,
-    );
-  return shorten(shown.join(', '), PREVIEW_CHARACTERS) || undefined;
-}
+// ------------------------------------------------------------------ replaying
 
 /** Replays what the history has of a step or a wait. If that is no outcome, `finish` records one. */
 export async function replayOr(
@@ -149,6 +132,40 @@ export async function replayOr(
   return match.outcome ?? live(routine, call, () => finish(match, call), match.start);
 }
 
+/** Returns whether a step with this identity would match a record if it started now. */
+export function hasStep(routine: Routine, identity: string): boolean {
+  return routine.replay.wouldMatch(hashArguments(['step', identity]));
+}
+
+// ------------------------------------------------------------------ running
+
+/** Runs a step that has no outcome, and returns that. */
+export async function finishStep(
+  routine: Routine,
+  step: Step,
+  { key, start }: CallMatch,
+  call: NotedCall,
+): Promise<HistoryRecord> {
+  const traits = step.traits?.size ? { traits: [...step.traits], traitsAfter: routine.execution.store.lastLoaded } : {};
+  start ??= await routine.append(
+    { kind: 'step', name: step.name },
+    {
+      key,
+      parts: call.digests,
+      // After a restore from a backup, another call can get the start's number, and must not get its idempotency key.
+      suffix: `-${hashArguments([routine.key, key]).slice(0, 8)}`,
+      shortKey: true,
+      ...startFields(routine.execution, step.name),
+      ...traits,
+      arguments: preview(step, routine.execution),
+    },
+  );
+  if (step.isObsolete)
+    return routine.append({ kind: 'outcome', name: step.name, ends: start.number }, { value: 'null' });
+  return tryStep(routine, step, start, 1);
+}
+
+/** Makes one try, and then records the outcome or makes the next. */
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
   // The attempt can end while the start is being recorded. A failure hook would then not wait for the step.
@@ -162,6 +179,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   const isFailure =
     outcome.status === 'rejected' && THROWN.has(inner.state) && !(endsAttempt(outcome.reason) || execution.check);
   if ((isCutShort(inner, region) && !isFailure) || execution.job.signal.aborted) throw routine.interrupt();
+
   if (outcome.status === 'fulfilled') {
     throwIfCutShortByCap(inner);
     let body: Body;
@@ -176,6 +194,8 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     inner.embeddings.discard();
     return record;
   }
+
+  // Some errors interrupt the attempt instead of counting against the step.
   const error: unknown = outcome.reason;
   if (error instanceof RetryLater) forgetRestart(inner);
   if (routine.phase !== Phase.UNWINDING && afterError(inner, error)) throw routine.interrupt();
@@ -191,6 +211,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     await inner.discardTails();
     throw routine.interrupt(error ?? new Error(`step '${step.name}' threw ${describeError(error)}`));
   }
+
   const ms = isFinal(execution, error) ? undefined : step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
     // Record whether it is final, because the rebuilt error may lack the class that `nonRetryable` lists.
@@ -205,6 +226,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     const body = { error: describe(error, step.errors, execution.secrets), listed: listed || undefined };
     return routine.append({ ...fields, failed: true }, { ...body, ...describeChanges(execution, step) });
   }
+
   await region.drain();
   await inner.discardTails();
   await sleep(ms, execution.end.closed).catch(() => {});
@@ -212,10 +234,131 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   return tryStep(routine, step, start, tries + 1);
 }
 
-function describeChanges({ store }: Execution, step: Step): Body {
-  const { changes, lost } = step.changes?.describe() ?? {};
-  return { ...(changes && { changes }), ...(lost && !store.origin.mayLoseChanges && { lost }) };
+/**
+ * Returns a step's idempotency key. The manual promises at most 39 characters for a short one.
+ *
+ * It depends only on the start, because a started step must keep its key, or it could pay twice.
+ */
+export function stepKey(historyId: string, { number, body }: Pick<HistoryRecord, 'number' | 'body'>): string {
+  const prefix = body.shortKey ? hashArguments([historyId]).slice(0, KEY_PREFIX_CHARACTERS) : historyId;
+  return `${prefix}/${number}${body.suffix ?? ''}`;
 }
+
+/** Returns the start of each argument that identifies a step. It redacts first, or a cut secret would not be found. */
+function preview({ key, parts }: Step, { store, secrets }: Execution): string | undefined {
+  if (store.keepMs === undefined) return undefined;
+  const shown = Object.entries(key === undefined ? (parts?.() ?? {}) : { key })
+    .filter(([, value]) => value !== undefined)
+    .map(
+      ([name, value]) => `${name}=${shorten(redact(stringify(value, name, WITH_TIMES), secrets), ARGUMENT_CHARACTERS)}`,
+    );
+  return shorten(shown.join(', '), PREVIEW_CHARACTERS) || undefined;
+}
+
+// ------------------------------------------------------------------ one try, of a step or of the handler
+
+/** Runs the routine's function in the current region. It returns only after all its records have been replayed. */
+export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Promise<T> {
+  const { execution } = routine;
+  const region = regions.getStore()!;
+  try {
+    const result = routines.run(routine, () => routineRefusals.run(routine.refusals, fn));
+    void Promise.resolve(result).then(
+      () => warnIfRaced(routine),
+      () => {},
+    );
+    let value: T;
+    try {
+      value = await region.waitFor(result).finally(() => noteEnd(routine, region));
+    } catch (error) {
+      if (routine.replay.isUnordered && !(error instanceof Interrupted) && classify(error).job === 'postpone') {
+        // A postponement waits for the calls that were overtaken. Otherwise each pass could skip them in silence.
+        routine.skipNotes();
+        await waitForTurn(routine, routine.replay.firstInOrder());
+      }
+      throw error;
+    }
+    routine.state = 'returned';
+    routine.skipNotes();
+    await waitForTurn(routine, undefined);
+    // A client may end a stream at its timeout without reading the error, which is then not recorded yet.
+    const aborted = [...routine.responses].flatMap(([ended, stream]) => (stream.isAborted() ? [ended] : []));
+    await Promise.allSettled(aborted);
+    if (!(isCutShort(routine, region) || routine.phase === Phase.UNWINDING)) throwIfModelHasFailed(routine);
+    return value;
+  } catch (error) {
+    // After an abort, the function may still be running.
+    if (!(error instanceof Interrupted || execution.job.signal.aborted)) {
+      noteThrown(routine, error);
+      undoPollsAfterEarlyError(routine);
+      const { job, blamed } = verdictOn(execution, error);
+      if (job === 'postpone') throw blamed; // so the engine meets no wrapped RetryLater
+    }
+    throw error;
+  }
+}
+
+/** A wait that found no message never settles, so code that returns has not awaited it. */
+function warnIfRaced({ pauses, execution: { job } }: Routine): void {
+  const wait = pauses[0]?.name;
+  if (wait === undefined) return;
+  const remedy =
+    wait === OTHER_JOBS
+      ? 'With pauseAfter, put long work beside a wait for a job into a step.'
+      : 'Use `receiveAny(topics, { timeout })` for the first of several messages.';
+  job.space.session.warn(
+    `job ${job.taskId} sleeps until its wait for '${wait}' ends, although the code around that wait has returned. ` +
+      `Nothing wins a race against a wait. ${remedy}`,
+  );
+}
+
+/** If its function has ended by itself, nobody awaits the waits for jobs that it leaves open, and no part follows. */
+function noteEnd(routine: Routine, region: Region): void {
+  if (isCutShort(routine, region) || routine.phase >= Phase.CLOSED) return;
+  forgetJobWaits(routine);
+  routine.execution.store.stream?.endRoutine(routine.number, routine.streamParts);
+}
+
+/** Returns whether a call in a routine was interrupted, so that its result may be incomplete. */
+function isCutShort(routine: Routine, { state }: Region): boolean {
+  return state !== 'running' || routine.pauses.length > 0;
+}
+
+/**
+ * Some clients end a stream without throwing its error, so that the routine returns an empty answer.
+ *
+ * A step would record that for good. Only the routine's tail counts, so a replay decides as the first run did.
+ */
+function throwIfModelHasFailed(routine: Routine): void {
+  const { store } = routine.execution;
+  const failure = store.history.unhandledFailure(routine.number);
+  // An open stream is a later call, although it has no record yet.
+  if (failure === undefined || routine.responses.size > 0) return;
+  const who = routine.number === HANDLER ? 'its handler' : 'a step';
+  const text = shorten(failureText(failure.body), LOGGED_CHARACTERS);
+  const problem = `${who} returned although its last call of model '${failure.name ?? ''}' had failed (${text})`;
+  throw new Error(`${problem}. To go on without that answer, call another model or a step after it.`);
+}
+
+/** A step's failure takes precedence over its waits, or it would stay hidden until somebody has answered them. */
+function noteThrown(routine: Routine, error: unknown): void {
+  const { execution } = routine;
+  routine.state = 'threw';
+  routine.wakeAll(); // their turns may never come
+  if (routine.number === HANDLER || routine.phase === Phase.UNWINDING || execution.check || endsAttempt(error)) return;
+  execution.end.withdraw(routine.pauses);
+  forgetJobWaits(routine);
+}
+
+function forgetJobWaits(routine: Routine): void {
+  const { jobWaits, end } = routine.execution;
+  for (const wait of [...jobWaits].filter((each) => each.routine === routine)) {
+    jobWaits.delete(wait);
+    end.noteJobEnded();
+  }
+}
+
+// ------------------------------------------------------------------ the outcome
 
 /** Returns the fields of an outcome that hold a step's result. Throws `NonRetryableError` if it cannot be recorded. */
 export function resultBody({ name, errors }: Step, value: unknown, secrets?: Iterable<string>): Body {
@@ -235,7 +378,7 @@ export function resultOf({ errors }: Step, body: Body, data = parse(body.value a
   return body.isUndefined ? undefined : restoreValue(data, body.types, errors);
 }
 
-/** Returns whether a step with this identity would match a record if it started now. */
-export function hasStep(routine: Routine, identity: string): boolean {
-  return routine.replay.wouldMatch(hashArguments(['step', identity]));
+function describeChanges({ store }: Execution, step: Step): Body {
+  const { changes, lost } = step.changes?.describe() ?? {};
+  return { ...(changes && { changes }), ...(lost && !store.origin.mayLoseChanges && { lost }) };
 }

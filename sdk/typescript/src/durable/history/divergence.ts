@@ -6,7 +6,7 @@
  */
 
 import { hashArguments, WITH_TIMES } from '../../core/identity/keys.js';
-import type { HistoryRecord } from '../history/rules.js';
+import type { HistoryRecord } from './rules.js';
 
 /** The part that is named only if no other has changed. */
 export const ALL_MESSAGES = 'messages';

@@ -1,17 +1,23 @@
-"""Fill the *gaps* of an upcast history: the waits for other jobs that have returned without a record.
-
-Such a wait reads its job during the replay, because the next recorded call may need the ending, and is recorded in that
-place. After one complete pass, the routine has no gaps. Hold the store's lock.
-"""
+"""Make up for what an upcast history lacks of its waits for other jobs. Hold the store's lock."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from runstate._core.runtime.signals import Flag
 from runstate.durable.history.rules import Record, Replay
 from runstate.durable.history.store import Store
 from runstate.durable.history.upcast import after_reopening
+from runstate.durable.state.restarts import Restart
+from runstate.errors import RunstateError
+
+# ------------------------------------------------------------------ gaps
+#
+# A *gap* is a wait for another job that has returned without a record.
+#
+# Such a wait reads its job during the replay, because the next recorded call may need the ending, and is recorded in
+# that place. After one complete pass, the routine has no gaps.
 
 
 @dataclass(eq=False)
@@ -39,7 +45,7 @@ class Contender:
 
 
 class Gaps:
-    """Those of one pass through a routine.
+    """The gaps of one pass through a routine.
 
     Attributes:
         exist: Whether the routine may have any.
@@ -88,3 +94,53 @@ class Gaps:
         """Return whether only the times at which their jobs have ended order a wait and another, before a record."""
         has_rival = any(other.ended_at and other.job != contender.job for other in self._contenders)
         return bool(contender.ended_at) and has_rival and self._replay.awaited is not None
+
+
+# ------------------------------------------------------------------ polls
+#
+# A job that began in a plain queue can poll another, by raising `RetryLater` after a step has followed a miss.
+#
+# The next pass reads the job again, and a *late ending* takes the place of the miss. But the error may have had another
+# cause, and a recorded call may depend on the miss. So the miss stays, and counts again if the history does not fit the
+# ending.
+
+
+def begin_polls(store: Store, routines: Iterable[int]) -> None:
+    """Call this with a routine that has raised `RetryLater`, and those around it."""
+    if not store.origin.may_poll or store.has_appended:
+        return
+    for routine in routines:
+        misses = store.history.notes_in(routine, "misses")
+        if misses and not _is_polling(store, routine) and any(_is_revocable(store, miss) for miss in misses):
+            store.append("note", routine, {"polls": True})
+
+
+def undo_polls(store: Store, routines: Iterable[int]) -> Exception | None:
+    """Return to the misses whose late endings no record has followed. If there are any, return the attempt's end."""
+    restart = None
+    for routine in routines:
+        endings = store.history.notes_in(routine, "late")
+        if unfit := [each for each in endings if not store.history.has_advanced_since(each.number)]:
+            store.discard(unfit)
+            try:
+                store.append("note", routine, {"polls": False})
+            except RunstateError as full:
+                return full
+            restart = Restart("a late result did not fit its history")
+    return restart
+
+
+def is_polled(store: Store, miss: Record) -> bool:
+    """Return whether a wait that has missed its job reads it again."""
+    return store.origin.may_poll and _is_polling(store, miss.parent) and _is_revocable(store, miss)
+
+
+def _is_polling(store: Store, routine: int) -> bool:
+    notes = store.history.notes_in(routine, "polls")
+    return bool(notes) and notes[-1].body["polls"] and not store.history.has_advanced_since(notes[-1].number)
+
+
+def _is_revocable(store: Store, miss: Record) -> bool:
+    """A miss is final once a message has followed it, which may be an approval, or once `undo` has returned to it."""
+    undone = [note.number for note in store.history.notes_in(miss.parent, "polls") if not note.body["polls"]]
+    return miss.place > max([store.history.last_receipt(), *undone])

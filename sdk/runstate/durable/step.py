@@ -1,4 +1,8 @@
-"""Replay or run one step of a durable job."""
+"""The life of a step, from top to bottom.
+
+A call is matched with the history. If it has an outcome there, that returns in its turn. Otherwise the call passes the
+gate, records its start, tries its function until that succeeds or may not be tried again, and records the outcome.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +18,22 @@ from typing import Any
 from runstate._core.identity.keys import canonical_json, hash_args
 from runstate._core.runtime.reporting import raise_recorded, report
 from runstate._core.values import tags
-from runstate._core.work.verdicts import RetryLater, mark_final
-from runstate.durable.engine import failures as early_errors
-from runstate.durable.engine import gate, stored_values, turns
-from runstate.durable.engine.calls import DurableCall
+from runstate._core.work.verdicts import RetryLater, classify, mark_final
+from runstate.durable.engine import failures, gate, stored_values, turns
+from runstate.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
 from runstate.durable.history import exceptions
-from runstate.durable.history.content import shorten
-from runstate.durable.history.rules import Record
-from runstate.durable.history.ties import Traits
-from runstate.durable.state import step_names
+from runstate.durable.history.content import failure_text, shorten
+from runstate.durable.history.divergence import Made, describe
+from runstate.durable.history.rules import HANDLER, Record, Traits
+from runstate.durable.state import builds
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.changed_arguments import ChangedArguments, refuse_change
-from runstate.durable.state.routines import RAISED, Routine
-from runstate.durable.state.step_keys import key_fields, step_key
-from runstate.durable.tries import after_error, ends_attempt, error_to_record, is_final, run_function
-from runstate.durable.warnings.divergence import Made, describe
+from runstate.durable.state.routines import OTHER_JOBS, RAISED, Routine, current_runner
 from runstate.errors import DivergedError, NonRetryableError, StoppedError
 
 ARGUMENT_CHARACTERS = 100  # of one argument in a preview
 PREVIEW_CHARACTERS = 500
+KEY_PREFIX_CHARACTERS = 22  # which leaves seven digits for the number
 
 _SWAPPED = (
     "step {name!r} has equal calls on different objects, and one of them has got the other's record. Pass key= with "
@@ -100,6 +101,31 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     return tags.Tagged(data, body["types"]) if "types" in body else data
 
 
+async def replay_or_run(
+    call: DurableCall, step: Step, before_run: Callable[[], None] = lambda: None
+) -> tuple[Record, Exception | None]:
+    """Return the outcome of a step, and the error that it has just raised. `before_run` may refuse to run it."""
+    made = Made("step", step.name, lambda: step.arguments)
+    body, outcome = match(call, made, step.identity, traits=step.traits, short_identity=step.short_identity)
+    await replay(call, call.start, outcome)
+    if outcome is not None:
+        _restore_arguments(call, step, outcome)
+        return outcome, None
+    before_run()
+    if call.blocking:
+        with await gate.enter(call):
+            outcome, cause = await _run(call, step, body)
+    else:  # the next attempt would repeat a step that was cancelled with its caller
+        outcome, cause = await gate.live_in_task(call, partial(_run, call, step, body), outlives_caller=True)
+    # Another branch may have made the change. Only a replay can tell, in which that branch makes it again.
+    if "lost" in outcome.body and not (outcome.failed or call.routine.has_branches):
+        raise call.interrupt(refuse_change(step.name, outcome.body["lost"][0]))
+    return outcome, cause
+
+
+# ------------------------------------------------------------------ replaying
+
+
 def match(
     call: DurableCall, made: Made, *identity: Any, traits: Traits = frozenset(), short_identity: str | None = None
 ) -> tuple[dict[str, Any], Record | None]:
@@ -128,25 +154,6 @@ async def replay(call: DurableCall, *records: Record | None) -> None:
         await turns.outlast(call, call.gave_up_after)
 
 
-async def replay_or_run(
-    call: DurableCall, step: Step, before_run: Callable[[], None] = lambda: None
-) -> tuple[Record, Exception | None]:
-    """Return the outcome of a step, and the error that it has just raised. `before_run` may refuse to run it."""
-    made = Made("step", step.name, lambda: step.arguments)
-    body, outcome = match(call, made, step.identity, traits=step.traits, short_identity=step.short_identity)
-    await replay(call, call.start, outcome)
-    if outcome is not None:
-        _restore_arguments(call, step, outcome)
-        return outcome, None
-    before_run()
-    # The next attempt would repeat a step that was cancelled with its caller.
-    outcome, cause = await gate.live_in_task(call, partial(_run, call, step, body), outlives_caller=True)
-    # Another branch may have made the change. Only a replay can tell, in which that branch makes it again.
-    if "lost" in outcome.body and not (outcome.failed or call.routine.has_branches):
-        raise call.interrupt(refuse_change(step.name, outcome.body["lost"][0]))
-    return outcome, cause
-
-
 def _restore_arguments(call: DurableCall, step: Step, outcome: Record) -> None:
     with call.store.lock:
         lost = step.changes and step.changes.restore(outcome.body, call.routine.restored)
@@ -154,21 +161,12 @@ def _restore_arguments(call: DurableCall, step: Step, outcome: Record) -> None:
         raise call.interrupt(refuse_change(step.name, lost))
 
 
-def _describe_changes(call: DurableCall, step: Step) -> dict[str, Any]:
-    fields = {} if step.changes is None else step.changes.describe()
-    if call.store.origin.may_lose_changes:
-        fields.pop("lost", None)
-    return fields
+# ------------------------------------------------------------------ running
 
 
 async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Record, Exception | None]:
-    start = call.start
-    if start is None:
-        body |= key_fields(call.routine, body["key"])
-        body |= step_names.start_fields(call.execution, step.name)
-        if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
-            body["arguments"] = preview
-        start = await call.append("step", body, name=step.name)
+    """Try a step that has passed the gate. Return its new outcome, and the error that it has raised."""
+    start = call.start or await _record_start(call, step, body)
     if step.is_obsolete is not None and await step.is_obsolete():
         return await _end(call, start, {"value": "null"}), None
     key = step_key(call.store.id, start)
@@ -180,13 +178,32 @@ async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Rec
             break
         except BaseException as raised:
             error = await _own_error(call, inner, step, start, raised)
-            if is_final(call.execution, error) or (seconds := step.retry_delay(error, tries)) is None:
+            if failures.is_final(call.execution, error) or (seconds := step.retry_delay(error, tries)) is None:
                 return await _fail(call, inner, step, start, error), error
         await inner.drain()
         await inner.discard_tails()
         await call.wait(call.execution.end.closed, seconds)
         await gate.admit_next_try(call)
     return await _succeed(call, inner, step, start, value), None
+
+
+async def _record_start(call: DurableCall, step: Step, body: dict[str, Any]) -> Record:
+    # After a restore from a backup, another call can get the start's number, and must not get its idempotency key.
+    body["suffix"] = f"-{hash_args([call.routine.key, body['key']])[:8]}"
+    body["shortKey"] = True
+    body |= builds.start_fields(call.execution, step.name)
+    if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
+        body["arguments"] = preview
+    return await call.append("step", body, name=step.name)
+
+
+def step_key(history_id: str, start: Record) -> str:
+    """Return a step's idempotency key. The manual promises at most 39 characters for a short one.
+
+    It depends only on the start, because a started step must keep its key, or it could pay twice.
+    """
+    prefix = hash_args([history_id])[:KEY_PREFIX_CHARACTERS] if start.body.get("shortKey") else history_id
+    return f"{prefix}/{start.number}{start.body.get('suffix', '')}"
 
 
 def _preview(step: Step, secrets: frozenset[str]) -> str:
@@ -197,14 +214,127 @@ def _preview(step: Step, secrets: frozenset[str]) -> str:
     return shorten(", ".join(shown), PREVIEW_CHARACTERS)
 
 
+# ------------------------------------------------------------------ one try, of a step or of the handler
+
+
+async def run_function[T](call: DurableCall, function: Callable[[], Awaitable[T]]) -> T:
+    """Run the function of the call's routine. It returns only after all its records have been replayed."""
+    routine = call.routine
+    routine.task = None if call.blocking else asyncio.current_task()
+    routine.runner = current_runner()
+    call.is_own = True
+    try:
+        try:
+            with routine.entered():
+                value = await function()
+        except Exception as error:
+            await _wait_for_overtaken(call, error)
+            raise
+        _note_returned(routine)
+        routine.skip_notes()
+        await turns.wait_for_turn(call, None)
+        if not (routine.is_cut_short or routine.phase is Phase.UNWINDING):
+            gate.raise_if_timed_out_in_replay(call)
+            _raise_if_model_has_failed(routine)
+    except Exception as error:
+        _note_raised(routine, error)
+        failures.undo_polls_after_early_error(routine)
+        if (verdict := failures.verdict_on(routine.execution, error)).job == "postpone":
+            raise verdict.blamed from verdict.blamed.__cause__  # so the engine meets no wrapped RetryLater
+        raise
+    return value
+
+
+async def _wait_for_overtaken(call: DurableCall, error: Exception) -> None:
+    """A postponement waits for the calls that were overtaken. Otherwise each pass could skip them in silence."""
+    routine = call.routine
+    with call.store.lock:
+        has_gap = routine.replay.is_unordered and routine.state != "left"
+    if has_gap and classify(error).job == "postpone":
+        routine.skip_notes()
+        with call.store.lock:
+            record = routine.replay.first_in_order()
+        await turns.wait_for_turn(call, record)
+
+
+def _note_returned(routine: Routine) -> None:
+    with routine.execution.store.lock:
+        if routine.state == "left":
+            return
+        routine.state = "returned"
+    if pauses := routine.pauses:
+        remedy = "Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
+        if pauses[0].name == OTHER_JOBS:
+            remedy = "With pause_after=, put long work beside a wait for a job into a step."
+        report(
+            f"job {routine.execution.task_id} sleeps until its wait for {pauses[0].name!r} ends, "
+            f"although the code around that wait has returned. Nothing wins a race against a wait. {remedy}"
+        )
+
+
+def _raise_if_model_has_failed(routine: Routine) -> None:
+    """Some clients end a stream without raising its error, so that the routine returns an empty answer.
+
+    A step would record that for good. Only the routine's tail counts, so a replay decides as the first run did.
+    """
+    store = routine.execution.store
+    with store.lock:
+        has_open_stream = bool(routine.responses)
+        failure = store.history.unhandled_failure(routine.number)
+    if failure is None or has_open_stream:  # which is a later call, although it has no record yet
+        return
+    who = "its handler" if routine.number == HANDLER else "a step"
+    text = shorten(failure_text(failure.body), LOGGED_CHARACTERS)
+    problem = f"{who} returned although its last call of model {failure.name!r} had failed ({text})"
+    raise RuntimeError(f"{problem}. To go on without that answer, call another model or a step after it.")
+
+
+def _note_raised(routine: Routine, error: Exception) -> None:
+    """A step's failure takes precedence over its waits, or it would stay hidden until somebody has answered them."""
+    execution = routine.execution
+    with execution.store.lock:
+        if routine.state == "left":
+            return
+        routine.state = "raised"
+        routine.wake_all()  # their turns may never come
+        is_interrupted = routine.phase is Phase.UNWINDING or execution.job.has_ended
+        if routine.number != HANDLER and not (is_interrupted or execution.check or failures.ends_attempt(error)):
+            execution.end.withdraw(routine.pauses)
+            routine.forget_job_waits()
+
+
+# ------------------------------------------------------------------ the outcome
+
+
+async def _succeed(call: DurableCall, inner: DurableCall, step: Step, start: Record, value: Any) -> Record:
+    if inner.routine.is_cut_short:  # it swallowed the interrupt
+        raise call.interrupt()
+    gate.raise_if_cut_short_by_cap(inner)
+    try:
+        data, types = tags.split(step.encode(value))
+        text = json.dumps(data)
+    except Exception as error:
+        unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
+        unstorable.__cause__ = error
+        raise call.interrupt(unstorable) from None
+    body = await stored_values.result_body(call, step.name, text)
+    if types is not None:
+        body["types"] = types
+    if step.refer is not None and not call.store.has_room_for(body):
+        body = {"value": json.dumps(step.refer(value)), "isReference": True}
+    outcome = await _end(call, start, body | _describe_changes(call, step))
+    inner.routine.embeddings.discard()
+    return outcome
+
+
 async def _own_error(
     call: DurableCall, inner: DurableCall, step: Step, start: Record, error: BaseException
 ) -> Exception:
     """Return the error of a try if the step may be tried again or fail with it. `inner` has run its function."""
     routine = inner.routine
     if routine.pauses or isinstance(error, RetryLater):
-        early_errors.forget_restart(routine)
-    is_failure = routine.state in RAISED and not (ends_attempt(error) or call.execution.check)
+        failures.forget_restart(routine)
+    is_failure = routine.state in RAISED and not (failures.ends_attempt(error) or call.execution.check)
     if routine.is_cut_short and not is_failure:
         raise call.interrupt() from None
     if isinstance(error, asyncio.CancelledError):
@@ -213,9 +343,9 @@ async def _own_error(
         raise error
     if call.execution.job.has_ended:  # which may be the cause, so the log must not blame the step
         raise call.interrupt() from None
-    if routine.phase is not Phase.UNWINDING and after_error(routine, error):
+    if routine.phase is not Phase.UNWINDING and failures.after_error(routine, error):
         raise call.interrupt() from None
-    if ends_attempt(error):
+    if failures.ends_attempt(error):
         raise call.interrupt(error) from None
     if routine.phase is Phase.UNWINDING or routine.pauses:
         raise call.interrupt() from None
@@ -244,43 +374,31 @@ def _warn_if_loop_is_closing(step: Routine) -> None:
         )
 
 
-async def _succeed(call: DurableCall, inner: DurableCall, step: Step, start: Record, value: Any) -> Record:
-    if inner.routine.is_cut_short:  # it swallowed the interrupt
-        raise call.interrupt()
-    gate.raise_if_cut_short_by_cap(inner)
-    try:
-        data, types = tags.split(step.encode(value))
-        text = json.dumps(data)
-    except Exception as error:
-        unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
-        unstorable.__cause__ = error
-        raise call.interrupt(unstorable) from None
-    body = await stored_values.result_body(call, step.name, text)
-    if types is not None:
-        body["types"] = types
-    if step.refer is not None and not call.store.has_room_for(body):
-        body = {"value": json.dumps(step.refer(value)), "isReference": True}
-    outcome = await _end(call, start, body | _describe_changes(call, step))
-    inner.routine.embeddings.discard()
-    return outcome
-
-
 async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record, error: Exception) -> Record:
     """Record the error of a step's last try, unless the job restarts instead. `inner` has run its function."""
-    is_listed = is_final(call.execution, error)
-    if (unread := early_errors.find_unread(inner.routine)) is not None:
+    is_listed = failures.is_final(call.execution, error)
+    if (unread := failures.find_unread(inner.routine)) is not None:
         if not is_listed:
-            await early_errors.restart_after(inner, error, unread)
-            await early_errors.decline_after(call, start, error, unread)
-        early_errors.report_unread(call, start, unread)
+            await failures.restart_after(inner, error, unread)
+            await failures.decline_after(call, start, error, unread)
+        failures.report_unread(call, start, unread)
     inner.routine.state = "failed"
-    description = exceptions.describe(error_to_record(call.execution, error), call.execution.secrets)
+    # A record cannot hold a group, so the member that decides stands for it.
+    recorded = failures.verdict_on(call.execution, error).blamed if isinstance(error, ExceptionGroup) else error
+    description = exceptions.describe(recorded, call.execution.secrets)
     body = {"error": description, **_describe_changes(call, step)}
     if is_listed:  # the rebuilt error may lack the class that `non_retryable` lists
         body["listed"] = True
     # A Stop button ends the run, which a step can notice before its job has lost its lease.
     is_on_purpose = step.is_pause(error) or isinstance(error, StoppedError)
     return await _end(call, start, body, logging.INFO if is_on_purpose else logging.WARNING)
+
+
+def _describe_changes(call: DurableCall, step: Step) -> dict[str, Any]:
+    fields = {} if step.changes is None else step.changes.describe()
+    if call.store.origin.may_lose_changes:
+        fields.pop("lost", None)
+    return fields
 
 
 async def _end(call: DurableCall, start: Record, body: dict[str, Any], level: int = logging.WARNING) -> Record:
