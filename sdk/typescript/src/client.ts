@@ -1,8 +1,7 @@
 /** `Runstate`, the client that provides the verbs and the handles. */
 
-import { type Abortable, checkName, show } from './config/arguments.js';
+import { type Abortable, checkName, type Duration, show } from './config/arguments.js';
 import type { RunstateOptions } from './config/config.js';
-import type { Duration } from './config/durations.js';
 import { isPlainObject } from './core/runtime/json.js';
 import type { Amount } from './core/runtime/money.js';
 import { Session } from './core/session/session.js';
@@ -38,8 +37,8 @@ import { emit, runEvents, type RunEvents } from './runs/events.js';
 import { currentFacts } from './runs/implicit-steps.js';
 import { useBlock } from './runs/owners.js';
 import type { PurgeOptions } from './runs/purges.js';
-import { currentRun, Run } from './runs/run.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './runs/run-origins.js';
+import { currentRun, Run } from './runs/run.js';
 import { readRunTotal } from './runs/spending.js';
 import { DiagnosticsAPI, type RunStatus, status } from './runs/status.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './runs/timing.js';

@@ -48,13 +48,12 @@ export { reportCost, reportUnits } from './core/work/charges.js';
 export { context, type RunContext, type RunInfo } from './core/work/context.js';
 
 export { Runstate };
-export type { Abortable, Moment } from './config/arguments.js';
+export type { Abortable, Duration, Moment, Per } from './config/arguments.js';
 export type { ErrorLogger, JobFailure, Logger, PayloadStore, RunstateOptions } from './config/config.js';
-export type { Duration, Per } from './config/durations.js';
-export type { Keyed, LimitKey } from './core/resources/limit-keys.js';
+export type { Keyed, LimitKey, QuotaMode } from './core/resources/lookup.js';
 export { type Amount, decimalToMinor, minorToDecimal } from './core/runtime/money.js';
 export type { NotStorable, Stored } from './core/values/payloads.js';
-export { RetryLater } from './core/work/delays.js';
+export { RetryLater } from './core/work/verdicts.js';
 export * from './errors.js';
 export type { PurgeOptions } from './runs/purges.js';
 export { VERSION } from './version.js';
@@ -108,7 +107,6 @@ export { type InstrumentOptions, Meter, type MeterOptions } from './llm/meter.js
 export type { TokenEstimate } from './llm/estimates.js';
 export type { ModelPrices, PricesEntry } from './llm/prices.js';
 
-export type { QuotaMode } from './core/resources/lookup.js';
 export type { WaitOptions } from './core/waits/long-poll.js';
 export * from './handles/budgets.js';
 export * from './handles/claims.js';

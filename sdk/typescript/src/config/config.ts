@@ -1,15 +1,29 @@
-/** Resolves a client's settings from its options, the environment, `./.runstate/env` and the defaults, in that order. */
+/**
+ * Resolves a client's settings from its options, the environment, `./.runstate/env` and the defaults, in that order.
+ */
 
 import { X509Certificate } from 'node:crypto';
 import { readFileSync } from 'node:fs';
 import { homedir, hostname } from 'node:os';
 import { resolve } from 'node:path';
+import { parseEnv } from 'node:util';
 import { threadId } from 'node:worker_threads';
 import { ConfigError } from '../errors.js';
-import { checkCount, checkFlag, checkName, checkOptions, show } from './arguments.js';
-import { type Duration, durationMs, timeoutMs } from './durations.js';
-import { ENV_FILE, readEnvFile } from './env-file.js';
+import {
+  checkCount,
+  checkFlag,
+  checkName,
+  checkOptions,
+  type Duration,
+  durationMs,
+  show,
+  timeoutMs,
+} from './arguments.js';
 import { chooseProxies, type Proxy, proxySetting } from './forward-proxy.js';
+
+const ENV_FILE = '.runstate/env';
+
+const CLIENT_VARIABLE = /^RUNSTATE_(API_KEY|SPACE_ID|ENDPOINTS|BASE_URL|CA_FILE|DISCOVER_NODES)$/;
 
 /** Receives the SDK's warnings, such as a failed attempt or a lost lease. */
 export interface Logger {
@@ -388,4 +402,28 @@ function readCa(path: string | undefined): string | undefined {
         'set caFile or RUNSTATE_CA_FILE to a PEM file',
     );
   }
+}
+
+/**
+ * Reads `./.runstate/env`, in which `runstate up` records how to reach its local cluster.
+ *
+ * The file also holds the operator key. Only the client's variables are returned, and none enters the environment.
+ * Returns `undefined` if there is no file, and throws `ConfigError` if it is unreadable.
+ */
+function readEnvFile(): Record<string, string | undefined> | undefined {
+  let text: string;
+  try {
+    text = new TextDecoder('utf-8', { fatal: true }).decode(readFileSync(ENV_FILE));
+  } catch (error) {
+    const { code, message } = error as NodeJS.ErrnoException;
+    if (code === 'ENOENT' || code === 'ENOTDIR') return undefined;
+    if (code === 'ERR_ENCODING_INVALID_ENCODED_DATA') {
+      throw new ConfigError(`failed to read ${ENV_FILE}: it is not UTF-8 text. Save it as UTF-8.`);
+    }
+    throw new ConfigError(
+      `failed to read ${ENV_FILE}: ${message}. Fix the file, or export the variables that \`runstate up\` prints.`,
+    );
+  }
+  const variables = Object.entries(parseEnv(text));
+  return Object.fromEntries(variables.filter(([name, value]) => CLIENT_VARIABLE.test(name) && value !== ''));
 }

@@ -1,12 +1,10 @@
 /** One attempt at a durable job: runs its handler from its first line, and ends the attempt. */
 
-import { now } from '../core/runtime/clock.js';
+import { now, timings } from '../core/runtime/clock.js';
 import { onAbort } from '../core/runtime/signals.js';
-import { timings } from '../core/runtime/timings.js';
 import type { Task } from '../core/waits/tasks.js';
-import { RetryLater } from '../core/work/delays.js';
 import { Region, regions } from '../core/work/regions.js';
-import { causesOf, followsFailedJob } from '../core/work/verdicts.js';
+import { causesOf, followsFailedJob, RetryLater } from '../core/work/verdicts.js';
 import { DivergedError, LeaseLostError } from '../errors.js';
 import { hashText } from '../streams/job-streams.js';
 import {

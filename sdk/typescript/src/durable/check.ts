@@ -5,14 +5,14 @@
  * tails as a worker would.
  */
 
-import { refusals } from '../core/runtime/checking.js';
+import { refusals } from '../core/runtime/call-state.js';
 import { sleep } from '../core/runtime/clock.js';
 import { describeError } from '../core/runtime/log.js';
 import { withController } from '../core/runtime/signals.js';
 import type { Space } from '../core/session/space.js';
-import { RetryLater } from '../core/work/delays.js';
 import type { LeasedMessage } from '../core/work/deliveries.js';
 import { JobContext } from '../core/work/job-context.js';
+import { RetryLater } from '../core/work/verdicts.js';
 import { ConfigError, DivergedError, LeaseLostError } from '../errors.js';
 import { loadRecorded } from './engine/stored-values.js';
 import { describe } from './history/divergence.js';

@@ -9,10 +9,9 @@ import { hashArguments, WITH_TIMES } from '../core/identity/keys.js';
 import { sleep } from '../core/runtime/clock.js';
 import { NotJson, parse, stringify, toJson } from '../core/runtime/json.js';
 import { describeError, redact } from '../core/runtime/log.js';
-import { RetryLater } from '../core/work/delays.js';
 import { routineRefusals } from '../core/work/refusals.js';
 import { Interrupted, type Region, regions } from '../core/work/regions.js';
-import { classify, markFinal } from '../core/work/verdicts.js';
+import { classify, markFinal, RetryLater } from '../core/work/verdicts.js';
 import { DivergedError, NonRetryableError } from '../errors.js';
 import {
   afterError,

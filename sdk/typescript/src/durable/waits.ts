@@ -1,7 +1,7 @@
 /** Replays a wait for a message or an answer, receives one, or pauses for it. */
 
 import { randomBytes } from 'node:crypto';
-import { DELAY_MS_MAX } from '../config/durations.js';
+import { DELAY_MS_MAX } from '../config/arguments.js';
 import { hashArguments } from '../core/identity/keys.js';
 import { live, refuseIfEnded } from './engine/gate.js';
 import { receiveNext } from './engine/stored-values.js';

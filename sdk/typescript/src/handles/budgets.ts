@@ -17,8 +17,15 @@ import {
   show,
   timestamp,
 } from '../config/arguments.js';
-import { checkKey, keyOption, type LimitKey } from '../core/resources/limit-keys.js';
-import { type Budget, isSplit, putByName, withBudget } from '../core/resources/lookup.js';
+import {
+  type Budget,
+  checkKey,
+  isSplit,
+  keyOption,
+  type LimitKey,
+  putByName,
+  withBudget,
+} from '../core/resources/lookup.js';
 import { remove, update } from '../core/resources/resource-settings.js';
 import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../core/runtime/money.js';
 import type { Space } from '../core/session/space.js';

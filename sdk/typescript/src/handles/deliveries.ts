@@ -3,7 +3,7 @@
 import { checkOptions, checkWork } from '../config/arguments.js';
 import { ignoreLoss } from '../core/session/background-retry.js';
 import { copyPayload } from '../core/values/payloads.js';
-import { holding } from '../core/waits/deadlocks/waits.js';
+import { holding } from '../core/waits/deadlocks.js';
 import { watchCancellation } from '../core/work/cancellations.js';
 import type { LeasedMessage } from '../core/work/deliveries.js';
 import { LeaseView } from './leases.js';

@@ -9,7 +9,7 @@ import { checkOptions, type Moment, timestamp } from '../config/arguments.js';
 import { mailboxIdOf } from '../core/resources/lookup.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
-import { waiting } from '../core/waits/deadlocks/waits.js';
+import { waiting } from '../core/waits/deadlocks.js';
 import { type Poll, pollWhile, startWait, type WaitOptions } from '../core/waits/long-poll.js';
 import { TimeoutError } from '../errors.js';
 import { TASK_OPTIONS, taskFields, type TaskOptions, TaskTicket } from './tasks.js';

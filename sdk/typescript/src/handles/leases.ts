@@ -3,7 +3,7 @@
 import { checkCount, show } from '../config/arguments.js';
 import type { Lease } from '../core/leases/lease.js';
 import { onAbort } from '../core/runtime/signals.js';
-import { holding } from '../core/waits/deadlocks/waits.js';
+import { holding } from '../core/waits/deadlocks.js';
 import { interruptible, regions, untilInterrupted } from '../core/work/regions.js';
 import { ConfigError } from '../errors.js';
 import type { Acquisition } from '../limits/acquire.js';

@@ -12,10 +12,11 @@ import {
   checkMs,
   checkOptions,
   checkWork,
+  type Duration,
   type Moment,
+  timeoutMs,
   timestamp,
 } from '../config/arguments.js';
-import { type Duration, timeoutMs } from '../config/durations.js';
 import { describeRef, mailboxIdOf, type ResourceRef } from '../core/resources/lookup.js';
 import { setPaused, update } from '../core/resources/resource-settings.js';
 import { errorReport } from '../core/runtime/log.js';

@@ -2,8 +2,7 @@
 
 import { hasCode } from '../codes.js';
 import { type Abortable, checkCount, checkMs, checkOptions, checkWork } from '../config/arguments.js';
-import { type Keyed, keyOption } from '../core/resources/limit-keys.js';
-import { describeRef, type ResourceRef, withId } from '../core/resources/lookup.js';
+import { describeRef, type Keyed, keyOption, type ResourceRef, withId } from '../core/resources/lookup.js';
 import { remove, update } from '../core/resources/resource-settings.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';

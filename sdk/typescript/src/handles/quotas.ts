@@ -2,8 +2,15 @@
 
 import { hasCode } from '../codes.js';
 import { type Abortable, checkCount, checkMs, checkOptions } from '../config/arguments.js';
-import { type Keyed, keyOption, withKey } from '../core/resources/limit-keys.js';
-import { describeRef, type QuotaMode, type ResourceRef, withId } from '../core/resources/lookup.js';
+import {
+  describeRef,
+  type Keyed,
+  keyOption,
+  type QuotaMode,
+  type ResourceRef,
+  withId,
+  withKey,
+} from '../core/resources/lookup.js';
 import { remove, update } from '../core/resources/resource-settings.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';

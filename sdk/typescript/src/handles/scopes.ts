@@ -1,7 +1,6 @@
 /** A run (`scope` in the HTTP API) is one execution of a swarm. Runs form a tree, and ending one ends its descendants. */
 
-import { checkOptions, type Moment, show, timestamp } from '../config/arguments.js';
-import { type Duration, durationMs } from '../config/durations.js';
+import { checkOptions, type Duration, durationMs, type Moment, show, timestamp } from '../config/arguments.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { ConfigError } from '../errors.js';

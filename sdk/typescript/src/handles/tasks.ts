@@ -4,7 +4,7 @@ import { type Abortable, type Moment, show, timestamp } from '../config/argument
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { copyPayload } from '../core/values/payloads.js';
-import { waiting } from '../core/waits/deadlocks/waits.js';
+import { waiting } from '../core/waits/deadlocks.js';
 import { type WaitOptions, startWait } from '../core/waits/long-poll.js';
 import { isUnfinished, type Task, waitForTask } from '../core/waits/tasks.js';
 import { ConfigError, TimeoutError } from '../errors.js';

@@ -6,8 +6,9 @@
  */
 
 import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
-import { RENEW_SHARE, STRETCHED_SECONDS } from '../core/leases/duration.js';
 import type { Lease } from '../core/leases/lease.js';
+import { RENEW_SHARE, STRETCHED_SECONDS } from '../core/leases/renewer.js';
+import { detach } from '../core/runtime/call-state.js';
 import {
   clamp,
   elapsedSince,
@@ -16,18 +17,16 @@ import {
   now,
   sleep,
   startIoTimer,
+  timings,
   uniform,
 } from '../core/runtime/clock.js';
-import { detach } from '../core/runtime/detached.js';
 import { debug } from '../core/runtime/log.js';
 import { abortable, type LinkedController, withController } from '../core/runtime/signals.js';
-import { timings } from '../core/runtime/timings.js';
 import { ignoreLoss, sendWithRetries } from '../core/session/background-retry.js';
 import type { Space } from '../core/session/space.js';
 import type { Operation, Wire } from '../core/transport/routes.js';
 import type { Reply, SendOptions } from '../core/transport/transport.js';
-import type { WaitTarget } from '../core/waits/deadlocks/reports.js';
-import { waiting } from '../core/waits/deadlocks/waits.js';
+import { waiting, type WaitTarget } from '../core/waits/deadlocks.js';
 import { HOLD_MS_MAX, pauseIfEarly } from '../core/waits/long-poll.js';
 import { callGraceMs, currentJob, duringAttempt, waiterFields } from '../core/work/job-context.js';
 import { AuthError, ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../errors.js';

@@ -1,8 +1,15 @@
 /** The `budget` verb: reserves money before each call, and charges the call's cost afterwards. */
 
 import { hasCode } from '../codes.js';
-import { type Abortable, checkCallback, checkName, checkOptions, show } from '../config/arguments.js';
-import { type Duration, timeoutMs } from '../config/durations.js';
+import {
+  type Abortable,
+  checkCallback,
+  checkName,
+  checkOptions,
+  type Duration,
+  show,
+  timeoutMs,
+} from '../config/arguments.js';
 import { alreadyDeclared, checkAtServe, declare, withDeclared } from '../core/resources/declarations.js';
 import type { Budget, Named } from '../core/resources/lookup.js';
 import { type Amount, formatAmount, parseAmount } from '../core/runtime/money.js';

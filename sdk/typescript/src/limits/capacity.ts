@@ -4,8 +4,15 @@
  * The quota and pool handles share their requests.
  */
 
-import { type Abortable, checkCount, checkName, checkOptions, show } from '../config/arguments.js';
-import { type Duration, timeoutMs } from '../config/durations.js';
+import {
+  type Abortable,
+  checkCount,
+  checkName,
+  checkOptions,
+  type Duration,
+  show,
+  timeoutMs,
+} from '../config/arguments.js';
 import {
   alreadyDeclared,
   checkAtServe,
@@ -16,9 +23,8 @@ import {
   slotsSettings,
   withDeclared,
 } from '../core/resources/declarations.js';
-import { checkKey, type Keyed, keyOption, type LimitKey, withKey } from '../core/resources/limit-keys.js';
-import type { SettingsOf } from '../core/resources/lookup.js';
-import { isChecking } from '../core/runtime/checking.js';
+import { checkKey, type Keyed, keyOption, type LimitKey, type SettingsOf, withKey } from '../core/resources/lookup.js';
+import { isChecking } from '../core/runtime/call-state.js';
 import { clamp, now } from '../core/runtime/clock.js';
 import { createOrUndo, sendWithRetries } from '../core/session/background-retry.js';
 import type { Space } from '../core/session/space.js';

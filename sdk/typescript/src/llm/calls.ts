@@ -1,7 +1,6 @@
 /** Meters a call by hand, for a provider whose client does not use `fetch` or whose API the meter does not know. */
 
-import { type Abortable, checkCount, checkOptions } from '../config/arguments.js';
-import { type Duration, durationMs } from '../config/durations.js';
+import { type Abortable, checkCount, checkOptions, type Duration, durationMs } from '../config/arguments.js';
 import { type Amount, parseAmount } from '../core/runtime/money.js';
 import { untilInterrupted } from '../core/work/regions.js';
 import { ConfigError } from '../errors.js';

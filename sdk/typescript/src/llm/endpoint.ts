@@ -12,7 +12,7 @@ import zlib from 'node:zlib';
 import { isTransient, refusalOf } from '../codes.js';
 import { chooseProxies, type Proxy } from '../config/forward-proxy.js';
 import { startIoTimer } from '../core/runtime/clock.js';
-import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../core/transport/tunnel.js';
+import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../core/transport/http.js';
 import { untilInterrupted } from '../core/work/regions.js';
 import { outsideHistory } from '../durable/state/routines.js';
 import {

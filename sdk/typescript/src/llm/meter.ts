@@ -1,8 +1,16 @@
 /** `Meter`, which shares an LLM provider's limits and a dollar budget among workers. */
 
 import { defaultClient, Runstate } from '../client.js';
-import { checkCallback, checkCount, checkName, checkOptions, checkWork, show } from '../config/arguments.js';
-import { type Duration, timeoutMs } from '../config/durations.js';
+import {
+  checkCallback,
+  checkCount,
+  checkName,
+  checkOptions,
+  checkWork,
+  type Duration,
+  show,
+  timeoutMs,
+} from '../config/arguments.js';
 import { isPlainObject } from '../core/runtime/json.js';
 import type { Amount } from '../core/runtime/money.js';
 import { currentJob } from '../core/work/job-context.js';

@@ -4,8 +4,7 @@
  * A worker also stores them with the queue. The cluster then completes or refuses the jobs of a producer without the handler.
  */
 
-import { checkCallback, checkCount, show } from '../config/arguments.js';
-import type { Duration } from '../config/durations.js';
+import { checkCallback, checkCount, type Duration, show } from '../config/arguments.js';
 import { checkKey, hashArguments } from '../core/identity/keys.js';
 import { ttlMs } from '../core/resources/declarations.js';
 import type { Space } from '../core/session/space.js';

@@ -7,9 +7,18 @@
  */
 
 import { randomUUID } from 'node:crypto';
-import { type Abortable, checkCount, checkName, checkOptions, show } from '../config/arguments.js';
+import {
+  type Abortable,
+  checkCount,
+  checkName,
+  checkOptions,
+  delayMs,
+  type Duration,
+  durationMs,
+  show,
+  timeoutMs,
+} from '../config/arguments.js';
 import { outageGraceMs } from '../config/config.js';
-import { delayMs, type Duration, durationMs, timeoutMs } from '../config/durations.js';
 import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../core/resources/declarations.js';
 import { retryWhileBusy } from '../core/session/batch.js';
 import type { Space } from '../core/session/space.js';

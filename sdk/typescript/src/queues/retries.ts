@@ -1,7 +1,6 @@
 /** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
 
-import { checkOptions, isTemporal, show } from '../config/arguments.js';
-import { delayMs, type Duration, timeoutMs } from '../config/durations.js';
+import { checkOptions, delayMs, type Duration, isTemporal, show, timeoutMs } from '../config/arguments.js';
 import { uniform } from '../core/runtime/clock.js';
 import { ConfigError } from '../errors.js';
 

@@ -1,7 +1,6 @@
 /** `Queue.schedule` and `Queue.unschedule`: timers with which the cluster itself sends a queue's jobs. */
 
-import { type Abortable, checkName, checkOptions, show } from '../config/arguments.js';
-import { type Duration, durationMs } from '../config/durations.js';
+import { type Abortable, checkName, checkOptions, type Duration, durationMs, show } from '../config/arguments.js';
 import { writePrepared } from '../durable/engine/stored-values.js';
 import { ConfigError } from '../errors.js';
 import { currentRun, type Run } from '../runs/run.js';

@@ -5,7 +5,7 @@
  */
 
 import { type Abortable, checkCount, checkOptions, show } from '../config/arguments.js';
-import { isChecking } from '../core/runtime/checking.js';
+import { isChecking } from '../core/runtime/call-state.js';
 import { isPlainObject } from '../core/runtime/json.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';

@@ -1,8 +1,7 @@
 /** The ways to get a run: by its name, by its ID, or as a child. Validates their options and sends their requests. */
 
-import { checkName, checkOptions, show } from '../config/arguments.js';
-import { type Duration, durationMs } from '../config/durations.js';
-import { checkKey } from '../core/resources/limit-keys.js';
+import { checkName, checkOptions, type Duration, durationMs, show } from '../config/arguments.js';
+import { checkKey } from '../core/resources/lookup.js';
 import { isPlainObject } from '../core/runtime/json.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';

@@ -10,14 +10,11 @@
 import { randomUUID } from 'node:crypto';
 import { isDeepStrictEqual } from 'node:util';
 import { hashArguments } from '../core/identity/keys.js';
-import { callStorage, outsideCalls } from '../core/runtime/call-state.js';
-import { isChecking } from '../core/runtime/checking.js';
-import { sleep } from '../core/runtime/clock.js';
-import { detach } from '../core/runtime/detached.js';
+import { callStorage, detach, isChecking, outsideCalls } from '../core/runtime/call-state.js';
+import { sleep, timings } from '../core/runtime/clock.js';
 import { debug } from '../core/runtime/log.js';
 import { LinkedController } from '../core/runtime/signals.js';
 import { SingleFlightCache } from '../core/runtime/single-flight.js';
-import { timings } from '../core/runtime/timings.js';
 import { isSameSpace, type Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { pollerOf } from '../core/work/cancellations.js';

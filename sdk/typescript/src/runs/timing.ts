@@ -6,13 +6,15 @@ import {
   checkCount,
   checkName,
   checkOptions,
+  type Duration,
+  durationMs,
   type Moment,
   NAME_CHARACTERS,
+  timeoutMs,
   timestamp,
 } from '../config/arguments.js';
-import { type Duration, durationMs, timeoutMs } from '../config/durations.js';
 import { hashArguments } from '../core/identity/keys.js';
-import { isChecking } from '../core/runtime/checking.js';
+import { isChecking } from '../core/runtime/call-state.js';
 import { now } from '../core/runtime/clock.js';
 import { currentJob } from '../core/work/job-context.js';
 import { routines } from '../durable/state/routines.js';

@@ -1,7 +1,6 @@
 /** The verbs of questions: a durable job calls `ask`, and any client finds its questions to answer them. */
 
-import { type Abortable, checkCallback, checkOptions } from '../config/arguments.js';
-import { delayMs, type Duration } from '../config/durations.js';
+import { type Abortable, checkCallback, checkOptions, delayMs, type Duration } from '../config/arguments.js';
 import { parse } from '../core/runtime/json.js';
 import { payloadText } from '../core/values/payloads.js';
 import { CallTracker } from '../core/work/call-tracking.js';

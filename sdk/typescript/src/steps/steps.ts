@@ -1,7 +1,15 @@
 /** What the handler of a durable job calls: `step`, `receive`, `receiveAny`, `jobVersion` and `jobStartedAt`. */
 
-import { checkCallback, checkFlag, checkName, checkOptions, show, type TemporalValue } from '../config/arguments.js';
-import { delayMs, type Duration } from '../config/durations.js';
+import {
+  checkCallback,
+  checkFlag,
+  checkName,
+  checkOptions,
+  delayMs,
+  type Duration,
+  show,
+  type TemporalValue,
+} from '../config/arguments.js';
 import { checkKey, hashArguments, WITH_TIMES } from '../core/identity/keys.js';
 import { checkAttempts } from '../core/resources/declarations.js';
 import { isPlainObject } from '../core/runtime/json.js';

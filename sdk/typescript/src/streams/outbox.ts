@@ -6,10 +6,9 @@
  */
 
 import { isTransient } from '../codes.js';
-import { now, sleep } from '../core/runtime/clock.js';
-import { detach } from '../core/runtime/detached.js';
+import { detach } from '../core/runtime/call-state.js';
+import { nextTurn, now, sleep } from '../core/runtime/clock.js';
 import { debug, describeError } from '../core/runtime/log.js';
-import { nextTurn } from '../core/runtime/turns.js';
 import type { Connection } from '../core/session/session.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';

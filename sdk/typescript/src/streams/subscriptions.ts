@@ -7,8 +7,8 @@
 
 import { mapError } from '../codes.js';
 import { show } from '../config/arguments.js';
+import { detach } from '../core/runtime/call-state.js';
 import { now, sleep } from '../core/runtime/clock.js';
-import { detach } from '../core/runtime/detached.js';
 import { LinkedController, whenAborted, withController } from '../core/runtime/signals.js';
 import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';

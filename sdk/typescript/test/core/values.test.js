@@ -4,10 +4,17 @@ import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
 import { runInNewContext } from 'node:vm';
 import { decimalToMinor, minorToDecimal } from 'runstate-cluster-sdk';
-import { checkCount, checkName, checkOptions, timestamp } from '../../dist/config/arguments.js';
-import { durationMs, timeoutMs, windowSeconds } from '../../dist/config/durations.js';
-import { NotJson, parse, stringify } from '../../dist/core/runtime/json.js';
+import {
+  checkCount,
+  checkName,
+  checkOptions,
+  durationMs,
+  timeoutMs,
+  timestamp,
+  windowSeconds,
+} from '../../dist/config/arguments.js';
 import { canonicalJson, checkKey, hashArguments } from '../../dist/core/identity/keys.js';
+import { NotJson, parse, stringify } from '../../dist/core/runtime/json.js';
 import { formatAmount, parseAmount } from '../../dist/core/runtime/money.js';
 import { parseBackoff } from '../../dist/queues/retries.js';
 import { cases } from '../support/fixtures.js';

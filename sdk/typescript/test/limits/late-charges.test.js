@@ -97,7 +97,7 @@ describe('a late charge', { concurrency: true }, () => {
         import { Runstate } from 'runstate-cluster-sdk';
         import { Background } from './dist/core/runtime/background.js';
         import { keepAlive } from './dist/core/runtime/clock.js';
-        import { timings } from './dist/core/runtime/timings.js';
+        import { timings } from './dist/core/runtime/clock.js';
         // The third attempt is not due for an hour, so only the ending can start it.
         const { spawnLater } = Background.prototype;
         const delayed = new Promise((resolve) => {

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf, use } from 'runstate-cluster-sdk';
-import { timings } from '../../dist/core/runtime/timings.js';
+import { timings } from '../../dist/core/runtime/clock.js';
 import { operations } from '../support/proxy.js';
 import { aborted, deferred, eventually } from '../support/server.js';
 import { startClient } from '../support/verbs.js';

@@ -20,8 +20,8 @@ import {
   step,
   TaskFailedError,
 } from 'runstate-cluster-sdk';
+import { isChecking } from '../../dist/core/runtime/call-state.js';
 import { currentJob } from '../../dist/core/work/job-context.js';
-import { isChecking } from '../../dist/core/runtime/checking.js';
 import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 

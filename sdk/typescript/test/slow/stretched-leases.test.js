@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { underLease } from '../../dist/core/leases/grace.js';
+import { underLease } from '../../dist/core/leases/lease.js';
 import { Renewer } from '../../dist/core/leases/renewer.js';
 import { Heartbeat, SharedLease } from '../../dist/core/leases/shared-state.js';
 import { instant, uniform } from '../../dist/core/runtime/clock.js';

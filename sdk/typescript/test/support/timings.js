@@ -1,7 +1,7 @@
 // Lengthens the client's fixed timers, so that a paused process causes no resend, timeout or poll that a test would see.
 
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { timings } from '../../dist/core/runtime/timings.js';
+import { timings } from '../../dist/core/runtime/clock.js';
 
 /** How long a test waits for something that must happen. It only guards against a hang. */
 export const HANG_MS = 120_000;
@@ -44,7 +44,7 @@ export function useTimings(values) {
 
 /** Returns the flag that gives a Node process the timers of the current test. */
 export function timingsFlag() {
-  const url = new URL('../../dist/core/runtime/timings.js', import.meta.url);
+  const url = new URL('../../dist/core/runtime/clock.js', import.meta.url);
   const assignments = Object.entries(timings).map(([name, ms]) => `timings.${name} = ${ms};`);
   const source = `import { timings } from "${url}"; ${assignments.join(' ')}`;
   return `--import=data:text/javascript,${encodeURIComponent(source)}`;

@@ -12,22 +12,24 @@ import { isUnserved } from '../../codes.js';
 import type { Config } from '../../config/config.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../../errors.js';
 import type { Background } from '../runtime/background.js';
-import { instant, now } from '../runtime/clock.js';
+import { callStorage } from '../runtime/call-state.js';
+import { instant, now, timings } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';
 import { backoff, retry } from '../runtime/retry.js';
 import { LinkedController } from '../runtime/signals.js';
-import { timings } from '../runtime/timings.js';
-import { DEFAULT_SECONDS } from './duration.js';
 import { expiryError, isFinal, type LeaseTerms } from './messages.js';
 import type { RenewalThread } from './renewal-thread.js';
+import { DEFAULT_SECONDS } from './renewer.js';
 import { SharedLease } from './shared-state.js';
 
 const RETRY_MS = 1000;
 const ENDING_SHARE = 0.25; // fraction of a lease that its work needs in order to end; a healthy lease has more left
 const LATE_RESULT_MS = 600_000; // how long a result is still offered after its lease was given up
 
+const leases = callStorage<readonly Lease[]>();
+
 /** The request fields that prove ownership of a lease of any kind. */
-export interface Proof {
+interface Proof {
   token: string;
   claimKey?: string;
   onceKey?: string;
@@ -46,7 +48,7 @@ export interface Grant extends LeaseTerms {
 }
 
 /** What a lease needs from the client that holds it. */
-export interface LeaseOwner {
+interface LeaseOwner {
   config: Config;
   thread: RenewalThread;
   background: Background;
@@ -295,4 +297,21 @@ export class Lease {
 /** Such a loss is routine: every `gather` that has enough results ends the run of its remaining jobs. */
 function isEndOfRun(reason: RunstateError): boolean {
   return reason instanceof StoppedError || reason.message.includes('run has ended');
+}
+
+// --------------------------------------------------------------------- the leases of the current async context
+
+/** Runs the work that holds a lease. */
+export function underLease<T>(lease: Lease, work: () => T): T {
+  return leases.run([...(leases.getStore() ?? []), lease], work);
+}
+
+/** Returns how long the calling work could go on without the cluster, or 0 if it has no grace. */
+export function graceLeftMs(): number {
+  return Math.max(0, ...(leases.getStore() ?? []).map((lease) => lease.graceLeftMs));
+}
+
+/** Returns how long the calling work can wait and still end under its leases. That is infinite without any. */
+export function spareMs(): number {
+  return Math.min(...(leases.getStore() ?? []).map((lease) => lease.spareMs));
 }

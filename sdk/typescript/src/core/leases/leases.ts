@@ -6,9 +6,9 @@ import type { Background } from '../runtime/background.js';
 import { elapsedSince } from '../runtime/clock.js';
 import { abortable } from '../runtime/signals.js';
 import type { Transport } from '../transport/transport.js';
-import { DEFAULT_SECONDS } from './duration.js';
 import { type Grant, Lease } from './lease.js';
 import { type RenewalThread, renewalThread } from './renewal-thread.js';
+import { DEFAULT_SECONDS } from './renewer.js';
 import type { WatchdogTerms } from './watchdog.js';
 
 export class Leases {

@@ -4,9 +4,8 @@ import type { MessagePort } from 'node:worker_threads';
 import { mapError } from '../../codes.js';
 import type { TransportConfig } from '../../config/config.js';
 import { type ErrorFields, LeaseLostError, type RunstateError } from '../../errors.js';
-import type { Instant } from '../runtime/clock.js';
-import type { timings } from '../runtime/timings.js';
-import type { MemberList } from '../transport/members.js';
+import type { Instant, timings } from '../runtime/clock.js';
+import type { MemberList } from '../transport/endpoints.js';
 import type { Operation } from '../transport/routes.js';
 import type { WatchdogTerms } from './watchdog.js';
 

@@ -9,14 +9,13 @@
 
 import type { MessagePort } from 'node:worker_threads';
 import { InternalError, RunstateError } from '../../errors.js';
+import { detach } from '../runtime/call-state.js';
 import { clamp, type Instant, instant, now, startTimer, uniform } from '../runtime/clock.js';
-import { detach } from '../runtime/detached.js';
 import { debug, describeError } from '../runtime/log.js';
-import { MemberExchange } from '../transport/members.js';
-import { batchResults, memberResponse, responseError } from '../transport/responses.js';
+import { MemberExchange } from '../transport/endpoints.js';
+import { batchResults, memberResponse, responseError } from '../transport/http.js';
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { type Reply, Transport } from '../transport/transport.js';
-import { DEFAULT_SECONDS, LeaseDuration, RENEW_SHARE } from './duration.js';
 import {
   type Command,
   expiryError,
@@ -34,6 +33,12 @@ const BATCH_OPERATIONS = 256;
 const ATTEMPT_MS = { min: 250, max: 2500 }; // the first attempt of a renewal that a caller waits for
 const STRAINED_MS = 120_000; // how long leases are stretched after a slow or failed renewal
 const TICK_MS = { min: 10, max: 1000 }; // no timer counts time spent suspended, so the clocks are read regularly
+
+/** The duration that the cluster grants if a request names none. */
+export const DEFAULT_SECONDS = 30;
+export const STRETCHED_SECONDS = 120;
+/** The fraction of a lease after which it is renewed. */
+export const RENEW_SHARE = 1 / 3;
 
 interface Client {
   id: number;
@@ -53,73 +58,6 @@ interface Renewal {
   entry: Entry;
   seconds: number | undefined;
   request: Operation;
-}
-
-/** The renewal schedule of one lease. */
-class Entry {
-  readonly duration: LeaseDuration;
-  automatic: boolean;
-  /** When the next renewal is due. `Infinity` while one is in flight. */
-  dueAt = Infinity;
-  #sentAt: Instant;
-
-  constructor(
-    readonly id: number,
-    readonly client: Client,
-    readonly terms: TrackedTerms,
-    readonly shared: SharedLease,
-  ) {
-    this.duration = new LeaseDuration(terms.seconds);
-    this.automatic = terms.automatic;
-    this.#sentAt = terms.sentAt;
-    this.#schedule();
-  }
-
-  /** Whether an automatic renewal is due, or soon enough to join a batch. */
-  get isDue(): boolean {
-    return this.automatic && this.dueAt - this.duration.guaranteed * 1000 * BATCH_WINDOW_SHARE <= now();
-  }
-
-  /** The timeout of a renewal. In a grace period, each one gets at most the duration of the lease. */
-  get timeoutMs(): number {
-    const { remainingMs, untilLostMs } = this.shared;
-    if (remainingMs >= ATTEMPT_MS.min) return remainingMs;
-    return clamp(untilLostMs, ATTEMPT_MS.min, this.duration.seconds * 1000);
-  }
-
-  /** Records that a renewal is being sent, and returns it. It may shorten the lease even if no response arrives. */
-  start(seconds = this.duration.toRequest(now() < this.client.strainedUntil)): Renewal {
-    this.duration.noteSent(seconds);
-    if (seconds !== undefined && this.shared.remainingMs > seconds * 1000 * VALID_SHARE) {
-      this.shared.trust(instant(), seconds);
-      if (this.dueAt !== Infinity) this.dueAt = Math.min(this.dueAt, now() + seconds * 1000 * RENEW_SHARE);
-    }
-    const { renewal } = this.terms;
-    const request = { ...renewal, body: { ...(renewal.body as object), leaseSeconds: seconds } };
-    return { entry: this, seconds, request };
-  }
-
-  recordSuccess(seconds: number | undefined, { sentAt, body, inDoubt }: Reply<{ leaseExpiresAt: string }>): void {
-    this.duration.noteRenewed(seconds, inDoubt);
-    // A response that comes after the deadline must not revive the lease.
-    if (sentAt.monotonic >= this.#sentAt.monotonic && !this.shared.isLost) {
-      this.#sentAt = sentAt;
-      this.shared.expiresAt = Date.parse(body.leaseExpiresAt);
-      this.shared.trust(sentAt, this.duration.guaranteed);
-    }
-    this.#schedule();
-  }
-
-  recordFailure(seconds: number | undefined): void {
-    this.duration.noteFailed(seconds);
-    this.dueAt = now() + clamp(this.shared.untilLostMs / 4, 50, 1000) * uniform(0.75, 1);
-  }
-
-  /** The interval ends before the deadline, also if an earlier renewal has lengthened the lease without moving that. */
-  #schedule(): void {
-    const intervalMs = Math.min(this.duration.guaranteed * 1000 * RENEW_SHARE, this.terms.renewalMs);
-    this.dueAt = Math.min(this.#sentAt.monotonic + intervalMs * uniform(0.8, 1), now() + this.shared.remainingMs / 2);
-  }
 }
 
 export class Renewer {
@@ -211,8 +149,8 @@ export class Renewer {
       if (entry.isDue) {
         entry.dueAt = blocked ? now() + Heartbeat.INTERVAL_MS : Infinity;
         if (!blocked) {
-          const spaces = getOrAdd(due, entry.client, () => new Map<string, Entry[]>());
-          getOrAdd(spaces, entry.terms.spaceId, () => []).push(entry);
+          const spaces = due.getOrInsertComputed(entry.client, () => new Map());
+          spaces.getOrInsert(entry.terms.spaceId, []).push(entry);
         }
       }
       this.#watch(entry);
@@ -300,7 +238,144 @@ export class Renewer {
   }
 }
 
-function getOrAdd<K, V>(map: Map<K, V>, key: K, create: () => V): V {
-  if (!map.has(key)) map.set(key, create());
-  return map.get(key)!;
+/** The renewal schedule of one lease. */
+class Entry {
+  readonly duration: LeaseDuration;
+  automatic: boolean;
+  /** When the next renewal is due. `Infinity` while one is in flight. */
+  dueAt = Infinity;
+  #sentAt: Instant;
+
+  constructor(
+    readonly id: number,
+    readonly client: Client,
+    readonly terms: TrackedTerms,
+    readonly shared: SharedLease,
+  ) {
+    this.duration = new LeaseDuration(terms.seconds);
+    this.automatic = terms.automatic;
+    this.#sentAt = terms.sentAt;
+    this.#schedule();
+  }
+
+  /** Whether an automatic renewal is due, or soon enough to join a batch. */
+  get isDue(): boolean {
+    return this.automatic && this.dueAt - this.duration.guaranteed * 1000 * BATCH_WINDOW_SHARE <= now();
+  }
+
+  /** The timeout of a renewal. In a grace period, each one gets at most the duration of the lease. */
+  get timeoutMs(): number {
+    const { remainingMs, untilLostMs } = this.shared;
+    if (remainingMs >= ATTEMPT_MS.min) return remainingMs;
+    return clamp(untilLostMs, ATTEMPT_MS.min, this.duration.seconds * 1000);
+  }
+
+  /** Records that a renewal is being sent, and returns it. It may shorten the lease even if no response arrives. */
+  start(seconds = this.duration.toRequest(now() < this.client.strainedUntil)): Renewal {
+    this.duration.noteSent(seconds);
+    if (seconds !== undefined && this.shared.remainingMs > seconds * 1000 * VALID_SHARE) {
+      this.shared.trust(instant(), seconds);
+      if (this.dueAt !== Infinity) this.dueAt = Math.min(this.dueAt, now() + seconds * 1000 * RENEW_SHARE);
+    }
+    const { renewal } = this.terms;
+    const request = { ...renewal, body: { ...(renewal.body as object), leaseSeconds: seconds } };
+    return { entry: this, seconds, request };
+  }
+
+  recordSuccess(seconds: number | undefined, { sentAt, body, inDoubt }: Reply<{ leaseExpiresAt: string }>): void {
+    this.duration.noteRenewed(seconds, inDoubt);
+    // A response that comes after the deadline must not revive the lease.
+    if (sentAt.monotonic >= this.#sentAt.monotonic && !this.shared.isLost) {
+      this.#sentAt = sentAt;
+      this.shared.expiresAt = Date.parse(body.leaseExpiresAt);
+      this.shared.trust(sentAt, this.duration.guaranteed);
+    }
+    this.#schedule();
+  }
+
+  recordFailure(seconds: number | undefined): void {
+    this.duration.noteFailed(seconds);
+    this.dueAt = now() + clamp(this.shared.untilLostMs / 4, 50, 1000) * uniform(0.75, 1);
+  }
+
+  /** The interval ends before the deadline, also if an earlier renewal has lengthened the lease without moving that. */
+  #schedule(): void {
+    const intervalMs = Math.min(this.duration.guaranteed * 1000 * RENEW_SHARE, this.terms.renewalMs);
+    this.dueAt = Math.min(this.#sentAt.monotonic + intervalMs * uniform(0.8, 1), now() + this.shared.remainingMs / 2);
+  }
+}
+
+/**
+ * Decides which duration each renewal of a lease names, and which one the holder may rely on.
+ *
+ * A renewal sets the lease's end to the duration that it names, or else to the last one that was named. A delayed renewal,
+ * for example from a paused node, can be applied after later ones and shorten the lease.
+ */
+class LeaseDuration {
+  /** The duration that the program chose. Without one, the lease can be stretched. */
+  chosen: number | undefined;
+  #guaranteed: number;
+  /** The cluster's duration, or `undefined` while a change is unanswered. */
+  #confirmed: number | undefined;
+  /** The number of renewals in flight that name a duration. */
+  #outstanding = 0;
+  /** The shortest duration among those and the renewals that overlapped them. */
+  #shortest: number;
+  /** The shortest duration of a renewal whose copy may arrive at any time. */
+  #doubted = Infinity;
+
+  constructor(chosen: number | undefined) {
+    this.chosen = chosen;
+    this.#guaranteed = this.seconds;
+    this.#confirmed = this.seconds;
+    this.#shortest = this.seconds;
+  }
+
+  /** The duration while the lease is not stretched. */
+  get seconds(): number {
+    return this.chosen ?? DEFAULT_SECONDS;
+  }
+
+  /** The minimum duration, even if a delayed renewal still arrives. */
+  get guaranteed(): number {
+    return this.#guaranteed;
+  }
+
+  /**
+   * Returns the duration that the next renewal names, or `undefined` if it keeps the previous one.
+   *
+   * A stretchable lease names a duration only to change it. Otherwise a delayed copy of any earlier renewal could shorten
+   * the stretched lease, and another worker could take over while this one still relies on it.
+   */
+  toRequest(stretch: boolean): number | undefined {
+    if (this.chosen !== undefined) return this.chosen;
+    const canStretch = this.#doubted >= STRETCHED_SECONDS; // or a copy of its return to the default may still arrive
+    const wanted = stretch && canStretch ? STRETCHED_SECONDS : DEFAULT_SECONDS;
+    return wanted === this.#confirmed ? undefined : wanted;
+  }
+
+  /** Records that a renewal is being sent. With a duration, it may shorten the lease even without a response. */
+  noteSent(seconds: number | undefined): void {
+    if (seconds === undefined) return;
+    this.#confirmed = undefined;
+    this.#shortest = this.#outstanding > 0 ? Math.min(this.#shortest, seconds) : seconds;
+    this.#guaranteed = Math.min(this.#guaranteed, seconds);
+    this.#outstanding++;
+  }
+
+  /** Records a successful renewal. Of overlapping renewals the shortest counts, because it may be applied last. */
+  noteRenewed(seconds: number | undefined, inDoubt: boolean): void {
+    if (seconds === undefined) return;
+    this.#outstanding--;
+    if (inDoubt) this.#doubted = Math.min(this.#doubted, seconds);
+    if (this.#outstanding === 0) this.#confirmed = seconds;
+    this.#guaranteed = Math.min(this.#shortest, this.#doubted);
+  }
+
+  /** Records a renewal that has failed, and may still reach the cluster. */
+  noteFailed(seconds: number | undefined): void {
+    if (seconds === undefined) return;
+    this.#outstanding--;
+    this.#doubted = Math.min(this.#doubted, seconds);
+  }
 }

@@ -1,9 +1,8 @@
 /** Runs the cleanup that no caller waits for, such as releasing a grant whose caller has gone. */
 
-import { startTimer, waitAtMost } from './clock.js';
-import { attach, detach } from './detached.js';
+import { attach, detach } from './call-state.js';
+import { startTimer, timings, waitAtMost } from './clock.js';
 import { debug } from './log.js';
-import { timings } from './timings.js';
 
 const delayed = new Map<() => void, Background>(); // the functions that start delayed tasks, and their owners
 let watchesExit = false;

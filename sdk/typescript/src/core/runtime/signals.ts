@@ -1,6 +1,6 @@
 /** Helpers for `AbortSignal`. */
 
-import { attach } from './detached.js';
+import { attach } from './call-state.js';
 
 type Callback = (reason: unknown) => void;
 

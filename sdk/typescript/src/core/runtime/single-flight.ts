@@ -1,7 +1,7 @@
 /** A cache of values that rarely change. Concurrent callers share one fetch, and failures are not cached. */
 
+import { detach } from './call-state.js';
 import { keepAlive } from './clock.js';
-import { detach } from './detached.js';
 import { abortable } from './signals.js';
 
 export class SingleFlightCache {

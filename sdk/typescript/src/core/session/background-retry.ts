@@ -2,7 +2,7 @@
 
 import { hasCode, isOutage, isTransient, mayHaveApplied } from '../../codes.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../../errors.js';
-import { spareMs } from '../leases/grace.js';
+import { spareMs } from '../leases/lease.js';
 import { sleep, waitAtMost } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';
 import { type Retries, retry } from '../runtime/retry.js';

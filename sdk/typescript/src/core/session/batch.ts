@@ -4,7 +4,7 @@ import { hasCode } from '../../codes.js';
 import { type RunstateError, TimeoutError, UnsupportedError } from '../../errors.js';
 import { now, sleep, uniform } from '../runtime/clock.js';
 import { backoff, type Retries, retry } from '../runtime/retry.js';
-import { memberResponse, responseError } from '../transport/responses.js';
+import { memberResponse, responseError } from '../transport/http.js';
 import type { Operation } from '../transport/routes.js';
 import { encodeBody, type SendOptions } from '../transport/transport.js';
 import type { Space } from './space.js';

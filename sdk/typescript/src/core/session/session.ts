@@ -11,12 +11,10 @@ import {
 import { UnavailableError } from '../../errors.js';
 import { Leases } from '../leases/leases.js';
 import { Background } from '../runtime/background.js';
-import { isChecking } from '../runtime/checking.js';
-import { attach } from '../runtime/detached.js';
+import { attach, isChecking } from '../runtime/call-state.js';
 import { debug, describeError, errorRecord, errorReport, printable } from '../runtime/log.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
-import { OutageClock } from '../transport/outage-clock.js';
-import { Transport } from '../transport/transport.js';
+import { OutageClock, Transport } from '../transport/transport.js';
 
 /** The lowest feature level of a cluster to which a client writes. */
 const FEATURE_LEVEL = 9;

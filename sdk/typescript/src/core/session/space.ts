@@ -1,11 +1,9 @@
 /** A session bound to one space. Every handle and verb sends its requests through one. */
 
 import { isOutage } from '../../codes.js';
-import { graceLeftMs } from '../leases/grace.js';
-import type { Grant, Lease } from '../leases/lease.js';
-import { refuseInCheck } from '../runtime/checking.js';
+import { graceLeftMs, type Grant, type Lease } from '../leases/lease.js';
+import { detach, refuseInCheck } from '../runtime/call-state.js';
 import { now } from '../runtime/clock.js';
-import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { backoff, retry } from '../runtime/retry.js';
 import {

@@ -7,13 +7,12 @@
  * A leader that this client cannot reach may be healthy, so the other nodes keep naming it. Each attempt there costs a
  * timeout. The client therefore avoids a node after a timeout, for a period that also doubles, while another node serves.
  *
- * Responses list the cluster's members. With discovery, their URLs are nodes too. A configured node stays even after it was
- * removed from the cluster, as a last resort.
+ * Responses list the cluster's members, as in `X-Raft-Members: n1=http://a:7070, n2`. With discovery, their URLs are
+ * nodes too. A configured node stays even after it was removed from the cluster, as a last resort.
  */
 
 import { isDeepStrictEqual } from 'node:util';
 import { now, uniform } from '../runtime/clock.js';
-import { canonical, MemberExchange, type MemberList, parseMembers } from './members.js';
 
 const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 2000;
@@ -22,6 +21,8 @@ const AVOID_MAX_MS = 30_000;
 const FOLLOWER_MS = { min: 60_000, max: 120_000 }; // how long a client keeps a follower
 const REFUSALS_BEFORE_NOTICE = 4; // under a second of backoff
 const LOCAL_HOSTS = ['127.0.0.1', 'localhost', '[::1]'];
+
+const ENTRY = /^([^\s=]+)(?:=(https?:\/\/[^\s?#@]+))?/i;
 
 export interface Endpoint {
   readonly url: string;
@@ -209,4 +210,59 @@ export class Endpoints {
       ...learned.map((url) => this.all.find((each) => each.url === url) ?? newEndpoint(url)),
     ];
   }
+}
+
+// --------------------------------------------------------------------- the members
+
+/** It is plain data, because threads exchange it. */
+export interface MemberList {
+  /** The URL of each member, by ID. It is `undefined` until a node has reported it. */
+  urls: ReadonlyMap<string, string | undefined>;
+  /** When the list was read, by `now()`. */
+  heardAt: number;
+}
+
+/**
+ * Passes the newest list between a client's transport and that of its renewals, which runs in another thread. Either
+ * may be idle while every node that it knows is replaced.
+ */
+export class MemberExchange {
+  latest: MemberList | undefined;
+
+  /** `forward` must make the other thread's exchange `accept` the list. */
+  constructor(private readonly forward: (list: MemberList) => void) {}
+
+  /** Returns whether the list is the newest. */
+  accept(list: MemberList): boolean {
+    const newer = list.heardAt > (this.latest?.heardAt ?? -Infinity);
+    if (newer) this.latest = list;
+    return newer;
+  }
+
+  publish(list: MemberList): void {
+    if (this.accept(list)) this.forward(list);
+  }
+}
+
+/** Returns the form in which node URLs are compared. */
+function canonical(url: string): string {
+  const { origin, pathname } = new URL(url);
+  return origin + pathname.replace(/\/+$/, '');
+}
+
+/**
+ * Parses the header of a response from `source`. A member without a usable URL keeps the one in `known`.
+ *
+ * An `http` URL from an `https` source is not usable, because requests to it would expose the API key.
+ */
+function parseMembers(text: string, source: string, known: MemberList | undefined): MemberList {
+  const urls = new Map<string, string | undefined>();
+  for (const entry of text.split(',').map((each) => each.trim())) {
+    const [matched, id, url] = ENTRY.exec(entry) ?? [];
+    if (id === undefined) continue;
+    const valid = url !== undefined && matched === entry && URL.canParse(url);
+    const usable = valid && (/^https/i.test(url) || !/^https/i.test(source));
+    urls.set(id, usable ? canonical(url) : known?.urls.get(id));
+  }
+  return { urls, heardAt: now() };
 }

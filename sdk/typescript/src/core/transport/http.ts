@@ -1,5 +1,5 @@
 /**
- * Sends one attempt of a request over keep-alive connections.
+ * Sends one attempt of a request over keep-alive connections, and interprets its response.
  *
  * After a failure, what matters is whether the request may have been sent, so there are two errors: `NotSent` and
  * `NoResponse`. Aborting an attempt closes its connection, which tells the server that the client is gone.
@@ -7,22 +7,24 @@
  * Through a forward proxy, an `https` URL is reached by a CONNECT tunnel, and any failure to open it is `NotSent`. For an
  * `http` URL the proxy relays the request, so an error page of its own says nothing about the outcome and is
  * `NoResponse`. The exception is a demand for credentials, which comes before the relay.
+ *
+ * This uses `node:http`, because `fetch` cannot trust a private CA without a dependency, or unreference a socket.
  */
 
 import http from 'node:http';
 import https from 'node:https';
-import type { Socket } from 'node:net';
+import net, { type Socket } from 'node:net';
+import type { Duplex } from 'node:stream';
 import tls from 'node:tls';
 import { isDeepStrictEqual } from 'node:util';
+import { mapError } from '../../codes.js';
 import type { Proxy } from '../../config/forward-proxy.js';
-import { outsideCalls } from '../runtime/call-state.js';
-import { startIoTimer } from '../runtime/clock.js';
-import { isDetached } from '../runtime/detached.js';
-import { parse } from '../runtime/json.js';
+import type { RunstateError } from '../../errors.js';
+import { detach, isDetached, outsideCalls } from '../runtime/call-state.js';
+import { elapsedSince, type Instant, instant, now, startIoTimer, timings } from '../runtime/clock.js';
+import { isPlainObject, parse } from '../runtime/json.js';
 import { onAbort } from '../runtime/signals.js';
-import { timings } from '../runtime/timings.js';
-import { enableKeepalive, SilenceCheck } from './silence.js';
-import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from './tunnel.js';
+import type { Wire } from './routes.js';
 
 // A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
 // A connection must outlast the 40 s between two renewals of a stretched lease.
@@ -34,6 +36,32 @@ const PROXY_REMEDY = 'Check proxy or RUNSTATE_PROXY, and that the proxy is runni
 const CREDENTIALS_REMEDY =
   "Put a valid user name and password in the proxy's URL, as in http://USER:PASSWORD@HOST:PORT.";
 const CREDENTIALS_STATUSES = [401, 407]; // tinyproxy answers a wrong password with 401
+
+const KEEPALIVE_MS = 1000; // before the first probe and between probes, which is the least that Node allows
+const PROBES = 5;
+const PATIENT_PROBES = 19;
+const RECENT_MS = 100; // an idle worker polls again at once, and must not cost the node a connection each time
+
+// For responses from a proxy or load balancer, which have no error code.
+const CODE_OF_STATUS: Readonly<Record<number, string>> = {
+  400: 'VALIDATION_FAILED',
+  401: 'UNAUTHENTICATED',
+  403: 'FORBIDDEN',
+  404: 'NOT_FOUND',
+  405: 'METHOD_NOT_ALLOWED',
+  409: 'CONFLICT',
+  413: 'VALIDATION_FAILED',
+  414: 'VALIDATION_FAILED',
+  429: 'RATE_LIMITED',
+  431: 'VALIDATION_FAILED',
+  500: 'INTERNAL',
+};
+
+// A node can send these without consulting the log, so they say nothing about an earlier attempt.
+const LOCAL_CODES = new Set<unknown>(['RATE_LIMITED', 'RESOURCE_EXHAUSTED']);
+
+const DATE_PRECISION_MS = 1000;
+const DATE_LAG_MS = 500; // a node caches its date, and the nodes' clocks differ slightly
 
 /** An attempt got no response from a node. */
 export class AttemptError extends Error {
@@ -287,4 +315,200 @@ function trustStore(ca: string): tls.SecureContext {
     lastTrusted = { certificates, context: tls.createSecureContext({ ca: certificates }) };
   }
   return lastTrusted.context;
+}
+
+// --------------------------------------------------------------------- tunnels through a forward proxy
+
+export interface TunnelOptions extends https.RequestOptions {
+  /** Called if the request needs a new connection. The request owns the attempt, so that it can abort it. */
+  openTunnel?: (done: (error: Error | null, tunnel?: Duplex) => void) => void;
+}
+
+/** Keeps TLS connections alive like its base class, but starts each on the tunnel that a request opens. */
+export class TunnelAgent extends https.Agent {
+  override createConnection(options: TunnelOptions, done?: (error: Error | null, stream: Duplex) => void): undefined {
+    options.openTunnel!((error, socket) => {
+      // Node resets a request whose new socket has unread data at the next tick, which the answer to the handshake can be.
+      // TLS waits for a socket that is still connecting, so the tunnel counts as such until that check is over.
+      if (socket) Object.assign(socket, { connecting: true });
+      done!(error, (socket && super.createConnection({ ...options, socket } as https.RequestOptions))!);
+      if (socket) process.nextTick(() => Object.assign(socket, { connecting: false }).emit('connect'));
+    });
+  }
+}
+
+/**
+ * Asks the proxy for a tunnel to `target`. The request emits `connect` with the proxy's response.
+ *
+ * With Node's `proxyEnv`, a request has no socket until the proxy has responded, so it could neither close nor
+ * unreference a tunnel that hangs.
+ */
+export function requestTunnel(proxy: Proxy, target: URL): http.ClientRequest {
+  const authority = `${target.hostname}:${target.port || 443}`;
+  const headers = { host: authority, connection: 'keep-alive', ...proxyCredentials(proxy) };
+  return http.request(proxy.url, { method: 'CONNECT', path: authority, headers, agent: false }).end();
+}
+
+export function proxyCredentials({ authorization }: Proxy): Record<string, string> {
+  return authorization === undefined ? {} : { 'proxy-authorization': authorization };
+}
+
+// --------------------------------------------------------------------- silent hosts
+
+/** Makes a socket fail after 6 s of silence, or 20 s if `isPatient`. Before 26.4, Node always takes 11 s. */
+function enableKeepalive(socket: Socket, isPatient: boolean): void {
+  socket.setKeepAlive(true, KEEPALIVE_MS, KEEPALIVE_MS, isPatient ? PATIENT_PROBES : PROBES);
+}
+
+/**
+ * Notices that the host of a long poll has stopped responding. Its kernel answers, so a busy node is not silent.
+ *
+ * TCP keepalives cover a request that the host has acknowledged. They are not sent while data is unacknowledged, and Node
+ * cannot limit that time. If a poll may have been written to a dead connection, a second connection checks the host.
+ * A renewal has no such check, which would cost a slow node a connection for each, so it waits for its next copy.
+ */
+class SilenceCheck {
+  #respondedAt = -Infinity;
+  #failedAt = -Infinity;
+  #probe: Promise<boolean> | undefined;
+
+  recordResponse(): void {
+    this.#respondedAt = now();
+  }
+
+  recordNoResponse(): void {
+    this.#failedAt = now();
+  }
+
+  /** Watches a long poll that is sent now on a reused socket. Returns a function that stops watching. */
+  watch({ remoteAddress, remotePort }: Socket, onSilent: () => void): () => void {
+    const sentAt = now();
+    let watching = true;
+    const cancel = startIoTimer(timings.silenceCheckMs, () => {
+      const seemsAlive = this.#respondedAt > sentAt - RECENT_MS && this.#failedAt < sentAt;
+      if (seemsAlive || remoteAddress === undefined || remotePort === undefined) return;
+      this.#probe ??= detach(() => isSilent(remoteAddress, remotePort)).finally(() => (this.#probe = undefined));
+      void this.#probe.then((silent) => {
+        if (silent && watching) onSilent();
+      });
+    });
+    return () => {
+      watching = false;
+      cancel();
+    };
+  }
+}
+
+/** Returns whether a host neither accepts nor refuses a connection. */
+function isSilent(host: string, port: number): Promise<boolean> {
+  return new Promise((resolve) => {
+    const socket = net.connect(port, host).unref();
+    const cancel = startIoTimer(timings.silenceCheckMs, () => end(true));
+    const end = (silent: boolean): void => {
+      cancel();
+      socket.destroy();
+      resolve(silent);
+    };
+    socket.on('connect', () => end(false));
+    socket.on('error', ({ code }: NodeJS.ErrnoException) => end(code === 'EHOSTUNREACH' || code === 'ENETUNREACH'));
+  });
+}
+
+// --------------------------------------------------------------------- responses of nodes, and error pages of proxies
+
+export function header(response: Response, name: string): string | undefined {
+  return response.headers[name]?.toString();
+}
+
+export function responseError(response: Response): RunstateError {
+  const { status, body } = response;
+  const error = isPlainObject(body) && isPlainObject(body.error) ? body.error : {};
+  const text = (value: unknown): string | undefined => (typeof value === 'string' && value ? value : undefined);
+  return mapError(text(error.message) ?? describeStatus(response), {
+    code: text(error.code) ?? CODE_OF_STATUS[status] ?? 'UNAVAILABLE',
+    status,
+    requestId: text(error.requestId) ?? header(response, 'x-request-id'),
+    retryAfter: retryAfterSeconds(response),
+    details: isPlainObject(error.details) ? error.details : undefined,
+  });
+}
+
+/** Whether an overloaded node rejected this attempt without applying it. That says nothing about an earlier attempt. */
+export function isShed({ status, body }: Response): boolean {
+  return (
+    status === 429 && isPlainObject(body) && isPlainObject(body.error) && body.error.code === 'SERVICE_RATE_LIMITED'
+  );
+}
+
+/**
+ * Whether an error response leaves the request's outcome open.
+ *
+ * Some proxies report a lost response with a status of their own, such as 524. After an attempt that may have been
+ * applied, a page is conclusive only if it rejects the request as invalid, and thus would have rejected that one too.
+ */
+export function isInconclusive({ status, body }: Response, inDoubt: boolean, attempt: number): boolean {
+  if (status < 300) return false;
+  if (isPlainObject(body) && isPlainObject(body.error)) return attempt > 1 && LOCAL_CODES.has(body.error.code);
+  return status > 504 || (inDoubt && CODE_OF_STATUS[status] !== 'VALIDATION_FAILED');
+}
+
+/** Returns the response that a long poll would have got at its timeout, if a node without a leader has stated it. */
+export function statedTimeoutResponse(error: RunstateError): Response | undefined {
+  const stated = error.details.timeoutResponse as { status: number; body: unknown } | undefined;
+  return stated && { ...stated, headers: {} };
+}
+
+/** Returns the results in the body of a batch response, or `undefined` unless there is one for each operation. */
+export function batchResults(body: unknown, count: number): Wire<'BatchResult'>[] | undefined {
+  const results = isPlainObject(body) ? body.results : undefined;
+  const complete = Array.isArray(results) && results.length === count && results.every(isPlainObject);
+  return complete ? (results as Wire<'BatchResult'>[]) : undefined;
+}
+
+/** Converts one result of a batch to the response that its request would have got alone. */
+export function memberResponse({ status, body, retryAfter }: Wire<'BatchResult'>, batch?: Response): Response {
+  return { status, body, headers: { ...batch?.headers, 'retry-after': retryAfter?.toString() } };
+}
+
+/** Returns the most exact wait. A date is ignored, because the local clock may be wrong. */
+function retryAfterSeconds(response: Response): number | undefined {
+  const number = (name: string): number => Number(header(response, name) || NaN);
+  return [number('retry-after-ms') / 1000, number('retry-after')].find((wait) => wait >= 0 && wait < Infinity);
+}
+
+/** Describes an error response that is not a node's. */
+function describeStatus(response: Response): string {
+  const text = `HTTP status ${response.status}`;
+  if (response.status < 400) {
+    return `${text}: redirected to ${header(response, 'location')}; set the endpoint to the final URL`;
+  }
+  if (response.status === 413) {
+    return `${text}: a proxy rejected the body as too large; send less, or raise the proxy's limit to 1 MiB`;
+  }
+  return `${text} from a proxy or another server, not from a node`;
+}
+
+/**
+ * Estimates the cluster's time from the dates of its responses, which have whole seconds.
+ *
+ * One second is added to a date, so that a deadline computed from the estimate is late rather than early. The estimate
+ * then runs on with the local clock. If each response set it back to a whole second, a job whose deadline is just after
+ * that second would pause again and again. It therefore goes back only if the cluster's clock must have done so.
+ */
+export class ClusterClock {
+  #last: { time: number; heardAt: Instant } | undefined;
+
+  /** Returns the estimate in epoch milliseconds, or `undefined` before the first date. */
+  read(): number | undefined {
+    return this.#last && this.#last.time + elapsedSince(this.#last.heardAt);
+  }
+
+  /** Records the date of a response that has just arrived, `tookMs` after its request was sent. */
+  record(date: string | undefined, tookMs: number): void {
+    // The node may have written the date at any time during the request, and at any point of that second.
+    const lowest = (Date.parse(date ?? '') || Date.now()) + DATE_PRECISION_MS;
+    const highest = lowest + tookMs + DATE_PRECISION_MS + DATE_LAG_MS;
+    const time = this.read();
+    if (time === undefined || time < lowest || time > highest) this.#last = { time: lowest, heardAt: instant() };
+  }
 }

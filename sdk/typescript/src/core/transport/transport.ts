@@ -15,23 +15,27 @@ import type { TransportConfig } from '../../config/config.js';
 import { chooseProxies } from '../../config/forward-proxy.js';
 import { ConfigError, RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../../errors.js';
 import { VERSION } from '../../version.js';
-import { clamp, type Instant, instant, now, sleep, startIoTimer, waitAtMost } from '../runtime/clock.js';
+import { clamp, type Instant, instant, now, sleep, startIoTimer, timings, waitAtMost } from '../runtime/clock.js';
 import { isPlainObject, NotJson, stringify } from '../runtime/json.js';
 import { debug } from '../runtime/log.js';
 import { abortable, withController } from '../runtime/signals.js';
-import { timings } from '../runtime/timings.js';
-import { ClusterClock } from './cluster-clock.js';
-import { Coalescer } from './coalescing.js';
-import { type Endpoint, Endpoints } from './endpoints.js';
-import { AttemptError, HttpClient, type HttpRequest, NotSent, type Response } from './http.js';
-import { IdempotencyKeys } from './idempotency.js';
-import type { MemberExchange } from './members.js';
-import { OutageClock } from './outage-clock.js';
-import { requireIds } from './paths.js';
-import { header, isInconclusive, isShed, responseError, statedTimeoutResponse } from './responses.js';
+import { type Endpoint, Endpoints, type MemberExchange } from './endpoints.js';
+import {
+  AttemptError,
+  ClusterClock,
+  header,
+  HttpClient,
+  type HttpRequest,
+  isInconclusive,
+  isShed,
+  NotSent,
+  type Response,
+  responseError,
+  statedTimeoutResponse,
+} from './http.js';
 import { type Failure, LAST_ATTEMPT_MS, type Limits, RetryPlan } from './retry-plan.js';
-import type { Operation } from './routes.js';
-import { newWorkKind, WriteLimit } from './write-limit.js';
+import { type Operation, requireIds } from './routes.js';
+import { Coalescer, IdempotencyKeys, newWorkKind, WriteLimit } from './writes.js';
 
 const RENEWAL_COPIES_MAX = 3;
 const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share batches again
@@ -40,6 +44,8 @@ const OVERLOAD_MS = 30_000; // for this long after a request was shed, a timeout
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
 const REMOVED = 'was removed from the cluster'; // in the 503 of a node that is leaving
 const WHOAMI: Operation = { method: 'GET', path: '/v1/whoami' };
+
+const OUTAGE_MS_MIN = 1000; // a shorter wait is ordinary latency
 
 export interface SendOptions {
   signal?: AbortSignal | undefined;
@@ -567,4 +573,48 @@ function reply(response: Response, { sentAt, inDoubt }: Attempts): Reply {
     });
   }
   return { status, body: body ?? {}, sentAt, inDoubt };
+}
+
+/**
+ * Measures for how long the cluster has been unreachable, so that timers can leave that time out.
+ *
+ * A stopwatch runs while any request waits for the cluster, and is reset whenever one is served. Its reading counts as an
+ * outage once it exceeds `OUTAGE_MS_MIN`.
+ */
+export class OutageClock {
+  #waiting = 0;
+  #pastMs = 0;
+  /** The stopwatch's reading at `#readAt`. */
+  #unservedMs = 0;
+  #readAt = 0;
+
+  /** Notes that a request starts to wait for a response, or for a node's backoff to end. */
+  beginWait(): void {
+    this.#advance();
+    this.#waiting++;
+  }
+
+  /** Notes that such a wait has ended, in whatever way. */
+  endWait(): void {
+    this.#advance();
+    this.#waiting--;
+  }
+
+  /** Notes that the cluster has served a request, if only with a refusal. */
+  recordServed(): void {
+    this.#pastMs = this.ms();
+    this.#unservedMs = 0;
+  }
+
+  /** Returns the length of all outages so far, including one in progress. It never decreases. */
+  ms(): number {
+    this.#advance();
+    return this.#pastMs + (this.#unservedMs > OUTAGE_MS_MIN ? this.#unservedMs : 0);
+  }
+
+  #advance(): void {
+    const time = now();
+    if (this.#waiting > 0) this.#unservedMs += time - this.#readAt;
+    this.#readAt = time;
+  }
 }

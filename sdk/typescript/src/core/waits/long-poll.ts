@@ -2,9 +2,8 @@
 
 import { isOutage, isTransient } from '../../codes.js';
 import { type Abortable, checkMs, checkOptions } from '../../config/arguments.js';
-import { clamp, now, sleep, uniform } from '../runtime/clock.js';
+import { clamp, now, sleep, timings, uniform } from '../runtime/clock.js';
 import { backoff, retry } from '../runtime/retry.js';
-import { timings } from '../runtime/timings.js';
 import type { Space } from '../session/space.js';
 import type { SendOptions } from '../transport/transport.js';
 import { duringAttempt } from '../work/job-context.js';

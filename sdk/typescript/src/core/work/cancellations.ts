@@ -6,10 +6,9 @@
  */
 
 import { LeaseLostError, UnavailableError } from '../../errors.js';
-import { now, sleep, uniform } from '../runtime/clock.js';
-import { attach, detach } from '../runtime/detached.js';
+import { attach, detach } from '../runtime/call-state.js';
+import { now, sleep, timings, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
-import { timings } from '../runtime/timings.js';
 import type { Connection } from '../session/session.js';
 import type { Space } from '../session/space.js';
 import { inSpace, operation, type Wire } from '../transport/routes.js';

@@ -2,8 +2,7 @@
 
 import { checkCount, checkOptions } from '../../config/arguments.js';
 import { ConfigError } from '../../errors.js';
-import { callStorage } from '../runtime/call-state.js';
-import { isChecking } from '../runtime/checking.js';
+import { callStorage, isChecking } from '../runtime/call-state.js';
 import { describeError } from '../runtime/log.js';
 import { type Amount, parseAmount } from '../runtime/money.js';
 import type { Space } from '../session/space.js';

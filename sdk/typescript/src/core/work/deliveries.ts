@@ -1,16 +1,25 @@
 /** Reports the outcome of a message or task that was received from a queue. */
 
 import { isUnserved } from '../../codes.js';
-import { LeaseLostError } from '../../errors.js';
+import { LeaseLostError, UnavailableError } from '../../errors.js';
 import type { Lease } from '../leases/lease.js';
-import { describeError, stackTrace } from '../runtime/log.js';
-import type { TimeSlice } from '../runtime/turns.js';
+import { isDetached } from '../runtime/call-state.js';
+import { nextTurn, now, sleep, type TimeSlice } from '../runtime/clock.js';
+import { debug, describeError, stackTrace } from '../runtime/log.js';
+import { onAbort } from '../runtime/signals.js';
 import { ignoreLoss, sendWithRetries } from '../session/background-retry.js';
+import { sendInBulk } from '../session/batch.js';
+import type { Connection } from '../session/session.js';
 import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { complete, type Completed } from './completions.js';
-import { RetryLater } from './delays.js';
-import { classify } from './verdicts.js';
+import type { BodyOf, Wire } from '../transport/routes.js';
+import { classify, RetryLater } from './verdicts.js';
+
+const REQUEST_BYTES = 128_000; // a node that is short of memory may reject a larger request
+
+const HOLD_MS = 30_000;
+const HOLD_RENEW_MS = 5000;
+const HOLD_CHECK_MS = 100;
+const HOLD_MS_MAX = 600_000; // the cluster waits no longer
 
 /** A message or task, and the resources that admission acquired with it. */
 export type Message = Wire<'ReceivedMessage'> &
@@ -182,5 +191,131 @@ export class LeasedMessage {
     });
     this.#finishing = finishing.catch(() => {});
     return finishing;
+  }
+}
+
+// --------------------------------------------------------------------- completions
+
+type Completion = BodyOf<'POST /messages/complete-many'>['messages'][number];
+
+/** `state` is that of the task. A plain message has none. */
+interface Completed {
+  state?: string | undefined;
+}
+
+interface Member {
+  completion: Completion;
+  /** `undefined` means that the completion must be sent by itself. */
+  resolve(completed: Completed | undefined): void;
+  reject(error: unknown): void;
+}
+
+const openGroups = new WeakMap<Connection, Map<string, Member[]>>();
+
+/**
+ * Records the success of a delivery. Those that are ready in the same turn of the event loop share one operation.
+ *
+ * A completion that the shared operation does not record is sent by itself. It then gets the error that it would have
+ * got alone, and a bad result fails only its own job. That is safe because completing is idempotent.
+ *
+ * @param space It must be pinned.
+ */
+async function complete(space: Space, completion: Completion): Promise<Completed> {
+  const shared = await new Promise<Completed | undefined>((resolve, reject) => {
+    openGroup(space).push({ completion, resolve, reject });
+  });
+  const { messageId, ...body } = completion;
+  return shared ?? space.call('POST /messages/{messageId}/complete', { params: { messageId }, body });
+}
+
+function openGroup(space: Space): Member[] {
+  const groups = openGroups.getOrInsertComputed(space.connection, () => new Map());
+  // A request is detached if its first member is, so the others must be too.
+  const name = `${space.id} ${isDetached()}`;
+  return groups.getOrInsertComputed(name, () => {
+    const members: Member[] = [];
+    void nextTurn().then(() => {
+      groups.delete(name);
+      return sendGroup(space, members);
+    });
+    return members;
+  });
+}
+
+async function sendGroup(space: Space, members: readonly Member[]): Promise<void> {
+  let settled = 0;
+  try {
+    if (members.length > 1) {
+      const completions = members.map(({ completion }) => completion);
+      await sendInBulk(
+        completions,
+        async (messages) => {
+          const request = { body: { messages }, busyUntil: 0 }; // the single completions wait
+          const { messages: outcomes } = await space.call('POST /messages/complete-many', request);
+          for (const outcome of outcomes) members[settled++]!.resolve(outcome.errorCode ? undefined : outcome);
+          return outcomes;
+        },
+        REQUEST_BYTES,
+      );
+    }
+  } catch (error) {
+    if (error instanceof UnavailableError) return members.slice(settled).forEach((member) => member.reject(error));
+    debug('failed to complete deliveries together, so each is sent by itself: %s', error);
+  }
+  members.slice(settled).forEach((member) => member.resolve(undefined));
+}
+
+/**
+ * Keeps a job's failure hook from starting while code of an attempt that has ended is still running.
+ *
+ * A step cannot always be aborted. If its effect came after the hook had cleaned up, nothing would undo it.
+ * The hold begins by itself if the lease is lost.
+ */
+export class HookHold {
+  readonly #received: LeasedMessage;
+  readonly #isRunning: () => boolean;
+  #firstSent: Promise<void> | undefined;
+
+  /** @param isRunning Returns whether the handler or a step is running. */
+  constructor(received: LeasedMessage, isRunning: () => boolean) {
+    this.#received = received;
+    this.#isRunning = isRunning;
+    onAbort(received.lease.signal, () => void this.#begin());
+  }
+
+  /** Holds the hook before an outcome is reported that could start it. */
+  async precedeOutcome(): Promise<void> {
+    if (this.#isRunning()) await this.#begin();
+  }
+
+  #begin(): Promise<void> {
+    const { background } = this.#received.space.session;
+    return (this.#firstSent ??= new Promise((onSent) => background.spawn(() => this.#hold(onSent))));
+  }
+
+  async #hold(onSent: () => void): Promise<void> {
+    const until = now() + HOLD_MS_MAX;
+    let renewAt = now();
+    while (this.#isRunning() && now() < until) {
+      if (now() >= renewAt) {
+        await this.#send(HOLD_MS);
+        onSent();
+        renewAt = now() + HOLD_RENEW_MS;
+      }
+      await sleep(HOLD_CHECK_MS);
+    }
+    onSent();
+    await this.#send(0); // also if it has sent no hold, because the cluster would wait for the lease to expire
+  }
+
+  async #send(holdMs: number): Promise<void> {
+    const { space, message, lease } = this.#received;
+    const request = { params: { messageId: message.id }, body: { token: lease.proof.token, holdMs } };
+    try {
+      await space.call('POST /messages/{messageId}/hold-hook', request);
+    } catch (error) {
+      // A hold is renewed soon, and expires by itself.
+      debug('failed to hold back or release the failure hook of %s: %s', lease.label, error);
+    }
   }
 }

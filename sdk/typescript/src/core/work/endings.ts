@@ -7,9 +7,9 @@
  */
 
 import { UnavailableError } from '../../errors.js';
-import { isDetached } from '../runtime/detached.js';
+import { isDetached } from '../runtime/call-state.js';
+import { drained } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
-import { drained } from '../runtime/turns.js';
 import type { Space } from '../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../transport/routes.js';
 import type { SendOptions } from '../transport/transport.js';

@@ -5,9 +5,8 @@
  * whoever called that code stops waiting for it.
  */
 
-import { callStorage } from '../runtime/call-state.js';
+import { callStorage, detach } from '../runtime/call-state.js';
 import { now, sleep, startTimer } from '../runtime/clock.js';
-import { detach } from '../runtime/detached.js';
 import { abortable, LinkedController, onAbort } from '../runtime/signals.js';
 
 const IDLE_MS = 20; // that a branch may take between two calls, while another waits for a message

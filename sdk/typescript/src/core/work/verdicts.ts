@@ -5,9 +5,9 @@
  */
 
 import { causeChain, isTransient, refusalOf } from '../../codes.js';
+import { delayMs, type Duration } from '../../config/arguments.js';
 import * as errors from '../../errors.js';
 import type { Wire } from '../transport/routes.js';
-import { RetryLater } from './delays.js';
 
 /** How providers say that a request exceeds the context window, the size of a body, or a whole limit on tokens. */
 const OVERSIZED = [
@@ -21,7 +21,7 @@ const DIFFERENCES: unknown[] = ['input_differs', 'options_differ'];
 
 const finalErrors = new WeakSet<object>();
 
-export interface Circumstances {
+interface Circumstances {
   /** A wrapper threw before the user's function was called. */
   unstarted?: boolean;
   /** The function's result cannot be stored, so another attempt would only repeat the work. */
@@ -185,4 +185,21 @@ function causeOf(error: errors.RunstateError | undefined): Verdict['cause'] {
   if (!(error instanceof errors.BudgetExceededError || lacksTag || timedOut)) return undefined;
   const [budget, key] = [details.name, details.key] as (string | undefined)[];
   return { code, budget, key, exhausted: lacksTag || details.exhausted === true };
+}
+
+/**
+ * Throw this in a handler to pause its job for a while, without using an attempt.
+ *
+ * The handler runs again from its start after the delay, or after `job.wake()`.
+ */
+export class RetryLater extends Error {
+  override readonly name: string = 'RetryLater';
+  readonly delayMs: number;
+
+  /** @param delay How long to wait, up to 365 days. */
+  constructor(delay: Duration) {
+    const ms = Math.ceil(delayMs(delay, 'RetryLater'));
+    super(`retry in ${ms / 1000} s; only a queue handler can pause its job this way`);
+    this.delayMs = ms;
+  }
 }

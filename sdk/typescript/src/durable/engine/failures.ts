@@ -1,8 +1,7 @@
 /** Decides what the error of a routine means for its next pass: a restart, another run of a failed call, or nothing. */
 
 import { describeError, redact } from '../../core/runtime/log.js';
-import { RetryLater } from '../../core/work/delays.js';
-import { causesOf, classify, followsFailedJob, type Verdict } from '../../core/work/verdicts.js';
+import { causesOf, classify, followsFailedJob, RetryLater, type Verdict } from '../../core/work/verdicts.js';
 import { DivergedError } from '../../errors.js';
 import { shorten } from '../history/content.js';
 import { describe, ONE_PERMIT, repairAdvice } from '../history/divergence.js';

@@ -6,11 +6,10 @@
  */
 
 import { setImmediate } from 'node:timers/promises';
-import { now, sleep } from '../../core/runtime/clock.js';
+import { now, sleep, timings } from '../../core/runtime/clock.js';
 import { whenAborted } from '../../core/runtime/signals.js';
-import { timings } from '../../core/runtime/timings.js';
-import { RetryLater } from '../../core/work/delays.js';
 import { regions } from '../../core/work/regions.js';
+import { RetryLater } from '../../core/work/verdicts.js';
 import { describe } from '../history/divergence.js';
 import { HANDLER, type HistoryRecord } from '../history/rules.js';
 import { Phase } from '../state/attempt-end.js';

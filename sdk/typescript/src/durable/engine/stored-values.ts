@@ -7,14 +7,16 @@
 
 import { withController } from '../../core/runtime/signals.js';
 import type { Space } from '../../core/session/space.js';
-import { hasStore, readObject, writeObject } from '../../core/values/payload-store.js';
 import {
+  hasStore,
   MARKER,
   needsUpload,
   PAYLOAD_BYTES,
+  readObject,
   type Reference,
   referenceInMessage,
   upload,
+  writeObject,
 } from '../../core/values/payloads.js';
 import type { Task } from '../../core/waits/tasks.js';
 import type { Body, HistoryRecord } from '../history/rules.js';

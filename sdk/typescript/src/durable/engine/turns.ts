@@ -6,7 +6,7 @@
  */
 
 import { setImmediate } from 'node:timers/promises';
-import { DELAY_MS_MAX } from '../../config/durations.js';
+import { DELAY_MS_MAX } from '../../config/arguments.js';
 import { now, sleep } from '../../core/runtime/clock.js';
 import { abortable } from '../../core/runtime/signals.js';
 import type { Interrupted } from '../../core/work/regions.js';

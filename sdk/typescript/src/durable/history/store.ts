@@ -8,16 +8,21 @@
 
 import { deflateSync, inflateSync } from 'node:zlib';
 import { isTransient } from '../../codes.js';
-import { now } from '../../core/runtime/clock.js';
-import { detach } from '../../core/runtime/detached.js';
+import { detach } from '../../core/runtime/call-state.js';
+import { drained, now } from '../../core/runtime/clock.js';
 import { parse, stringify, toJson } from '../../core/runtime/json.js';
 import { debug, REDACTED } from '../../core/runtime/log.js';
 import { backoff, retry } from '../../core/runtime/retry.js';
-import { drained } from '../../core/runtime/turns.js';
 import type { Space } from '../../core/session/space.js';
 import type { BodyOf, RequestParts, Wire } from '../../core/transport/routes.js';
-import { hasStore, STORE_SETTING } from '../../core/values/payload-store.js';
-import { isReference, MARKER, PAYLOAD_BYTES, type Reference } from '../../core/values/payloads.js';
+import {
+  hasStore,
+  isReference,
+  MARKER,
+  PAYLOAD_BYTES,
+  type Reference,
+  STORE_SETTING,
+} from '../../core/values/payloads.js';
 import type { LeasedMessage } from '../../core/work/deliveries.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import type { JobStream } from '../../streams/job-streams.js';

@@ -1,10 +1,9 @@
 /** The life cycle of a wait for other jobs: its deadline, its long polls, and the pause that may interrupt it. */
 
-import { now, sleep, startTimer } from '../../core/runtime/clock.js';
-import { detach } from '../../core/runtime/detached.js';
+import { detach } from '../../core/runtime/call-state.js';
+import { now, sleep, startTimer, timings } from '../../core/runtime/clock.js';
 import { debug } from '../../core/runtime/log.js';
 import { LinkedController, onAbort } from '../../core/runtime/signals.js';
-import { timings } from '../../core/runtime/timings.js';
 import type { Session } from '../../core/session/session.js';
 import type { Space } from '../../core/session/space.js';
 import type { Task } from '../../core/waits/tasks.js';

@@ -4,11 +4,11 @@
  * This module does no I/O and reads no clock. sdk/fixtures/attempt-ends.json specifies it for both SDKs.
  */
 
-import { DELAY_MS_MAX } from '../../config/durations.js';
+import { DELAY_MS_MAX } from '../../config/arguments.js';
 import { clamp } from '../../core/runtime/clock.js';
 import { LinkedController } from '../../core/runtime/signals.js';
 import type { Wire } from '../../core/transport/routes.js';
-import { RetryLater } from '../../core/work/delays.js';
+import { RetryLater } from '../../core/work/verdicts.js';
 import type { HistoryRecord } from '../history/rules.js';
 import { LEFT_BEHIND, Restart } from './restarts.js';
 

@@ -6,8 +6,8 @@
 
 import type { Wire } from '../../core/transport/routes.js';
 import type { Task } from '../../core/waits/tasks.js';
-import { RetryLater } from '../../core/work/delays.js';
 import type { JobContext } from '../../core/work/job-context.js';
+import { RetryLater } from '../../core/work/verdicts.js';
 import { NotFoundError } from '../../errors.js';
 import { JobStream } from '../../streams/job-streams.js';
 import { Outbox } from '../../streams/outbox.js';

@@ -6,8 +6,7 @@
  */
 
 import type { Task } from '../../core/waits/tasks.js';
-import { RetryLater } from '../../core/work/delays.js';
-import { failedJobIds } from '../../core/work/verdicts.js';
+import { failedJobIds, RetryLater } from '../../core/work/verdicts.js';
 import type { Description } from '../history/exceptions.js';
 import { type Body, type HistoryRecord, placeOf, type Replay, takesTurn, timeoutsOf } from '../history/rules.js';
 import type { Store } from '../history/store.js';

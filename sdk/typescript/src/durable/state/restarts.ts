@@ -1,7 +1,7 @@
 /** Limits the restarts that the SDK decides itself. They use no attempt, so nothing else would end a loop of them. */
 
-import { RetryLater } from '../../core/work/delays.js';
 import type { JobContext } from '../../core/work/job-context.js';
+import { RetryLater } from '../../core/work/verdicts.js';
 import { HANDLER } from '../history/rules.js';
 import type { Store } from '../history/store.js';
 

@@ -1,8 +1,7 @@
 /** The state of one attempt at a durable job, and of its running routines. */
 
-import { callStorage } from '../../core/runtime/call-state.js';
+import { callStorage, detach } from '../../core/runtime/call-state.js';
 import { now, sleep, startTimer, waitAtMost } from '../../core/runtime/clock.js';
-import { detach } from '../../core/runtime/detached.js';
 import { abortable, LinkedController, onAbort, withController } from '../../core/runtime/signals.js';
 import type { JobContext } from '../../core/work/job-context.js';
 import { Refusals } from '../../core/work/refusals.js';

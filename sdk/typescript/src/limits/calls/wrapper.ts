@@ -3,10 +3,10 @@
 import { types } from 'node:util';
 import { checkWork, show } from '../../config/arguments.js';
 import type { Lease } from '../../core/leases/lease.js';
-import { isChecking } from '../../core/runtime/checking.js';
+import { isChecking } from '../../core/runtime/call-state.js';
 import { isPlainObject } from '../../core/runtime/json.js';
 import { withController } from '../../core/runtime/signals.js';
-import { holding } from '../../core/waits/deadlocks/waits.js';
+import { holding } from '../../core/waits/deadlocks.js';
 import { type AnyFunction, CallTracker, registerWrapper } from '../../core/work/call-tracking.js';
 import { type Bill, reportingTo } from '../../core/work/charges.js';
 import { context, contexts, isOwnSignal, type RunContext } from '../../core/work/context.js';

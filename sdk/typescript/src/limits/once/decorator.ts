@@ -6,12 +6,11 @@
  */
 
 import { mayHaveApplied } from '../../codes.js';
-import { type Abortable, checkCallback, checkName, checkOptions } from '../../config/arguments.js';
-import type { Duration } from '../../config/durations.js';
+import { type Abortable, checkCallback, checkName, checkOptions, type Duration } from '../../config/arguments.js';
 import { checkKey, hashArguments } from '../../core/identity/keys.js';
 import type { Lease } from '../../core/leases/lease.js';
 import { checkAttempts, leaseSeconds, ttlMs } from '../../core/resources/declarations.js';
-import { isChecking, refuseInCheck } from '../../core/runtime/checking.js';
+import { isChecking, refuseInCheck } from '../../core/runtime/call-state.js';
 import type { Instant } from '../../core/runtime/clock.js';
 import { parse } from '../../core/runtime/json.js';
 import { describeError } from '../../core/runtime/log.js';
@@ -19,9 +18,16 @@ import { withController } from '../../core/runtime/signals.js';
 import { ignoreLoss, sendWithRetries } from '../../core/session/background-retry.js';
 import type { Space } from '../../core/session/space.js';
 import { operation, type Wire } from '../../core/transport/routes.js';
-import type { StoreWait } from '../../core/values/payload-store.js';
-import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../../core/values/payloads.js';
-import { waiting } from '../../core/waits/deadlocks/waits.js';
+import {
+  isReference,
+  needsUpload,
+  pack,
+  type StoreWait,
+  unescaped,
+  unpack,
+  upload,
+} from '../../core/values/payloads.js';
+import { waiting } from '../../core/waits/deadlocks.js';
 import { type Poll, pollWhile } from '../../core/waits/long-poll.js';
 import { type AnyFunction, type CallTracker, unwrap } from '../../core/work/call-tracking.js';
 import { isOwnSignal } from '../../core/work/context.js';

@@ -1,7 +1,7 @@
 /** Decides what each call needs, and acquires it in one hold. */
 
 import { getByName, putByName } from '../../core/resources/lookup.js';
-import { refuseInCheck } from '../../core/runtime/checking.js';
+import { refuseInCheck } from '../../core/runtime/call-state.js';
 import { now, startTimer } from '../../core/runtime/clock.js';
 import { formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.js';
 import type { Space } from '../../core/session/space.js';

@@ -3,10 +3,9 @@
 import { checkCount, checkName, checkOptions, show } from '../../config/arguments.js';
 import { checkAtServe, declare } from '../../core/resources/declarations.js';
 import type { Named } from '../../core/resources/lookup.js';
-import { now } from '../../core/runtime/clock.js';
+import { now, timings } from '../../core/runtime/clock.js';
 import { isPlainObject } from '../../core/runtime/json.js';
 import { type Amount, formatAmount, minorUnit, parseAmount } from '../../core/runtime/money.js';
-import { timings } from '../../core/runtime/timings.js';
 import type { Space } from '../../core/session/space.js';
 import type { Wire } from '../../core/transport/routes.js';
 import { AuthError, ConfigError } from '../../errors.js';

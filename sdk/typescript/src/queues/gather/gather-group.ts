@@ -21,10 +21,9 @@ import {
   type Wire,
 } from '../../core/transport/routes.js';
 import type { Reply, SendOptions } from '../../core/transport/transport.js';
-import type { WaitTarget } from '../../core/waits/deadlocks/reports.js';
+import type { WaitTarget } from '../../core/waits/deadlocks.js';
 import { HOLD_MS, retryTransient } from '../../core/waits/long-poll.js';
-import { isOldFailure, reopen, type Undo, waitForUndo } from '../../core/waits/reopening.js';
-import { isUnfinished, type Task } from '../../core/waits/tasks.js';
+import { isOldFailure, isUnfinished, reopen, type Task, type Undo, waitForUndo } from '../../core/waits/tasks.js';
 import { callingJob, currentJob, type JobContext } from '../../core/work/job-context.js';
 import type { TraceFields } from '../../core/work/tracing.js';
 import { writePrepared } from '../../durable/engine/stored-values.js';

@@ -6,16 +6,16 @@ import {
   checkCount,
   checkName,
   checkOptions,
+  type Duration,
   isList,
   show,
+  timeoutMs,
 } from '../../config/arguments.js';
-import { type Duration, timeoutMs } from '../../config/durations.js';
 import { now, startTimer } from '../../core/runtime/clock.js';
 import { abortable, type LinkedController, withController } from '../../core/runtime/signals.js';
 import type { Space } from '../../core/session/space.js';
 import { isReference, unescaped, unpack } from '../../core/values/payloads.js';
-import type { WaitTarget } from '../../core/waits/deadlocks/reports.js';
-import { waiting } from '../../core/waits/deadlocks/waits.js';
+import { waiting, type WaitTarget } from '../../core/waits/deadlocks.js';
 import type { Task } from '../../core/waits/tasks.js';
 import { isOwnSignal } from '../../core/work/context.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../core/work/job-context.js';

@@ -4,18 +4,33 @@
  * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
  */
 
-import { type Abortable, checkCount, checkFlag, checkName, checkOptions, show } from '../../config/arguments.js';
-import { type Duration, timeoutMs } from '../../config/durations.js';
+import {
+  type Abortable,
+  checkCount,
+  checkFlag,
+  checkName,
+  checkOptions,
+  type Duration,
+  show,
+  timeoutMs,
+} from '../../config/arguments.js';
 import type { ResourceRef } from '../../core/resources/lookup.js';
 import { now } from '../../core/runtime/clock.js';
 import { retryWhileBusy } from '../../core/session/batch.js';
 import { isSameSpace, type Space } from '../../core/session/space.js';
 import type { BodyOf, Wire } from '../../core/transport/routes.js';
 import { isReference, pack, type Packed, unescaped, unpack } from '../../core/values/payloads.js';
-import { waiting } from '../../core/waits/deadlocks/waits.js';
+import { waiting } from '../../core/waits/deadlocks.js';
 import { retryTransient, type Wait } from '../../core/waits/long-poll.js';
-import { isOldFailure, receiveFailure, reopen, waitForUndo } from '../../core/waits/reopening.js';
-import { isUnfinished, type Task, waitForTask } from '../../core/waits/tasks.js';
+import {
+  isOldFailure,
+  isUnfinished,
+  receiveFailure,
+  reopen,
+  type Task,
+  waitForTask,
+  waitForUndo,
+} from '../../core/waits/tasks.js';
 import { isOwnSignal } from '../../core/work/context.js';
 import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../../core/work/job-context.js';
 import { interruptible } from '../../core/work/regions.js';

@@ -10,11 +10,9 @@
  * once, and a misconfiguration ends it. A full space is a temporary refusal even if the handler has started.
  */
 
-import { now, sleep, uniform, waitAtMost } from '../../core/runtime/clock.js';
+import { drained, now, sleep, timings, uniform, waitAtMost } from '../../core/runtime/clock.js';
 import { describeError, errorReport } from '../../core/runtime/log.js';
 import { abortable, LinkedController, whenAborted } from '../../core/runtime/signals.js';
-import { timings } from '../../core/runtime/timings.js';
-import { drained } from '../../core/runtime/turns.js';
 import type { Space } from '../../core/session/space.js';
 import { retryTransient } from '../../core/waits/long-poll.js';
 import { CallTracker } from '../../core/work/call-tracking.js';

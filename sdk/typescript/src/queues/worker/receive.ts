@@ -6,11 +6,9 @@
  */
 
 import { hasCode } from '../../codes.js';
-import { DEFAULT_SECONDS } from '../../core/leases/duration.js';
 import type { Lease } from '../../core/leases/lease.js';
-import { type Instant, now, uniform } from '../../core/runtime/clock.js';
-import { timings } from '../../core/runtime/timings.js';
-import { TimeSlice } from '../../core/runtime/turns.js';
+import { DEFAULT_SECONDS } from '../../core/leases/renewer.js';
+import { type Instant, now, TimeSlice, timings, uniform } from '../../core/runtime/clock.js';
 import { sendWithRetries } from '../../core/session/background-retry.js';
 import type { Space } from '../../core/session/space.js';
 import { inSpace, operation, type Wire } from '../../core/transport/routes.js';

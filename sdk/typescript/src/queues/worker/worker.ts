@@ -1,7 +1,6 @@
 /** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
 
-import { checkCount, checkOptions } from '../../config/arguments.js';
-import { type Duration, timeoutMs } from '../../config/durations.js';
+import { checkCount, checkOptions, type Duration, timeoutMs } from '../../config/arguments.js';
 import { checkDeclarations } from '../../core/resources/declarations.js';
 import { LinkedController, withController } from '../../core/runtime/signals.js';
 import type { Session } from '../../core/session/session.js';

@@ -1,6 +1,6 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { ClusterClock } from '../../../dist/core/transport/cluster-clock.js';
+import { ClusterClock } from '../../../dist/core/transport/http.js';
 import { cases } from '../../support/fixtures.js';
 
 const EPOCH_MS = 1_800_000_000_000;

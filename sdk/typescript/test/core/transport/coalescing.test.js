@@ -1,6 +1,6 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { Coalescer } from '../../../dist/core/transport/coalescing.js';
+import { Coalescer } from '../../../dist/core/transport/writes.js';
 import { startRun } from '../../support/claims.js';
 import { startNode, transportTo } from '../../support/nodes.js';
 import { json, nextRequest } from '../../support/proxy.js';

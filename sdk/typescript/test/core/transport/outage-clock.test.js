@@ -3,7 +3,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Session } from '../../../dist/core/session/session.js';
 import { Space } from '../../../dist/core/session/space.js';
-import { OutageClock } from '../../../dist/core/transport/outage-clock.js';
+import { OutageClock } from '../../../dist/core/transport/transport.js';
 import { startNode, stoppedNode } from '../../support/nodes.js';
 import { json } from '../../support/proxy.js';
 import { deferred, eventually } from '../../support/server.js';

@@ -37,7 +37,7 @@ describe('a signal', () => {
 describe('a cached lookup', { concurrency: true }, () => {
   const IMPORTS = `
     import { sleep } from './dist/core/runtime/clock.js';
-    import { detach } from './dist/core/runtime/detached.js';
+    import { detach } from './dist/core/runtime/call-state.js';
     import { SingleFlightCache } from './dist/core/runtime/single-flight.js';
     const cache = new SingleFlightCache();`;
 

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { now, sleep } from '../../../dist/core/runtime/clock.js';
-import { newWorkKind, WriteLimit, WRITES_MAX } from '../../../dist/core/transport/write-limit.js';
+import { newWorkKind, WriteLimit, WRITES_MAX } from '../../../dist/core/transport/writes.js';
 import { cases } from '../../support/fixtures.js';
 import { startNode, transportTo } from '../../support/nodes.js';
 import { json, operations } from '../../support/proxy.js';

@@ -1,6 +1,6 @@
 /** Sends or replays a request for embeddings inside a step of a durable job. */
 
-import { refuseInCheck } from '../../../core/runtime/checking.js';
+import { refuseInCheck } from '../../../core/runtime/call-state.js';
 import { traceModelCall } from '../../../core/work/tracing.js';
 import { HANDLER } from '../../../durable/history/rules.js';
 import { keepingBusy, outsideHistory, type Routine } from '../../../durable/state/routines.js';
