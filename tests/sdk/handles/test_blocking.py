@@ -6,6 +6,7 @@ import pickle  # noqa: TID251
 from typing import get_type_hints
 
 from runstate import BlockingMailboxRef, BlockingTaskTicket, MailboxRef
+from runstate._core.identity.fingerprints import digest_captured
 from runstate.testing import Server
 
 
@@ -15,6 +16,10 @@ def test_method_has_the_signature_and_docstring_of_the_async_one_with_a_blocking
     assert get_type_hints(derived) == get_type_hints(original) | {"return": BlockingTaskTicket}
     assert (derived.__qualname__, derived.__doc__) == ("BlockingMailboxRef.submit", original.__doc__)
     assert not inspect.iscoroutinefunction(inspect.unwrap(derived))
+
+
+def test_method_adds_nothing_to_the_key_of_once() -> None:
+    assert digest_captured(BlockingMailboxRef.submit) == ""
 
 
 def test_handle_has_the_state_of_the_async_one_but_not_its_protocols(memory_server: Server) -> None:

@@ -63,11 +63,10 @@ def blocking(method: Callable[..., Any], convert: Callable[[Any], Any] | None = 
         method: The method. It is a plain function if it only returns another handle.
         convert: A class or an annotated function that turns a result with async handles into its blocking version.
     """
-    run = functools.partial(_run_to_end, method) if inspect.iscoroutinefunction(method) else method
+    source = _Source(method, convert)
 
     def call(self: Blocking[Any], /, *args: Any, **kwargs: Any) -> Any:
-        result = run(self._handle, *args, **kwargs)
-        return result if convert is None else convert(result)
+        return source.call(self._handle, *args, **kwargs)
 
     # Annotations are text, which `get_type_hints` resolves in the function's globals.
     derived: Any = FunctionType(call.__code__, method.__globals__, method.__name__, closure=call.__closure__)
@@ -80,6 +79,18 @@ def blocking(method: Callable[..., Any], convert: Callable[[Any], Any] | None = 
         derived.__annotations__["return"] = convert.__name__ if is_class else convert.__annotations__["return"]
     derived.__signature__ = inspect.signature(method).replace(return_annotation=derived.__annotations__["return"])
     return derived  # type: ignore[no-any-return]
+
+
+class _Source:
+    """What a derived method calls. A `once` key would include functions in its closure, but skips the SDK's objects."""
+
+    def __init__(self, method: Callable[..., Any], convert: Callable[[Any], Any] | None) -> None:
+        self._run = functools.partial(_run_to_end, method) if inspect.iscoroutinefunction(method) else method
+        self._convert = convert
+
+    def call(self, /, *args: Any, **kwargs: Any) -> Any:
+        result = self._run(*args, **kwargs)
+        return result if self._convert is None else self._convert(result)
 
 
 def _run_to_end(method: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any, **kwargs: Any) -> Any:
