@@ -33,31 +33,9 @@ TRANSIENT_SECONDS = 3600.0  # an older reservation is not made transient, which 
 RETRIES_KEPT_SECONDS = 600.0  # a settled, transient reservation is kept for longer than this
 MINOR_MAX = 2**63 - 1
 
-logger = logging.getLogger("runstate")
-
 Budget = Mapping[str, Any]  # the server's JSON, from `get_by_name`
 
-
-def transient_field(reserved_at: float) -> dict[str, bool]:
-    """Return the request field that lets the cluster delete a reservation soon after it ends, if that is safe."""
-    recent = clock.now() - reserved_at < TRANSIENT_SECONDS
-    return {"transient": True} if recent else {}
-
-
-def may_be_deleted(first_sent_at: float) -> bool:
-    """Return whether a settlement is so old that its own first attempt may have had the reservation deleted.
-
-    That attempt is in doubt even if no error said so: the transport, and a merged request, retry by themselves.
-    """
-    return clock.now() - first_sent_at > RETRIES_KEPT_SECONDS
-
-
-async def expiry_fields(space: Space, *, charge: bool = True) -> dict[str, str]:
-    """Return the request fields that charge or release a call's reservation if this process dies."""
-    job = job_in(space)
-    message_id = None if job is None else job.delivery.lease.message_id
-    settle_by = await space.timestamp_after(SETTLE_SECONDS)
-    return drop_none(settleBy=settle_by, messageId=message_id, onExpiry="CHARGE" if charge else None)
+logger = logging.getLogger("runstate")
 
 
 async def reserve(
@@ -73,6 +51,14 @@ async def reserve(
 
     body = {"scopeId": scope_id, "holder": space.session.holder, **expiry, "amount": money.text(amount)}
     return (await create_or_undo(space, f"/budgets/{budget['id']}/reserve", body, undo)).body
+
+
+async def expiry_fields(space: Space, *, charge: bool = True) -> dict[str, str]:
+    """Return the request fields that charge or release a call's reservation if this process dies."""
+    job = job_in(space)
+    message_id = None if job is None else job.delivery.lease.message_id
+    settle_by = await space.timestamp_after(SETTLE_SECONDS)
+    return drop_none(settleBy=settle_by, messageId=message_id, onExpiry="CHARGE" if charge else None)
 
 
 async def void(space: Space, budget: Budget, reservation_id: str) -> None:
@@ -94,22 +80,6 @@ async def _void(space: Space, budget: Budget, reservation_id: str, **fields: boo
                 await space.request("POST", f"/budgets/{budget['id']}/settle", body)
         return isinstance(error, ConflictError)
     return True
-
-
-@dataclass
-class _Payment:
-    """An amount to charge, and what its attempts share so that it is charged once.
-
-    Attributes:
-        held: The reservations to try.
-        work_key: Set from the first attempt at a direct charge on.
-        first_sent_at: When the first attempt began, by `clock.now`.
-    """
-
-    amount: int
-    held: list[str]
-    first_sent_at: float
-    work_key: str | None = None
 
 
 class Charge:
@@ -162,7 +132,7 @@ class Charge:
         except ConflictError as error:
             logger.debug("the hold was settled by a request whose response was lost: %s", error)
         except NotFoundError:
-            if not ((in_doubt or may_be_deleted(first_sent_at)) and self._was_settled(total)):
+            if not ((in_doubt or _may_be_deleted(first_sent_at)) and self._was_settled(total)):
                 await self.settle(total - charged_at_expiry)
             elif await self._follow_name():
                 await self.settle_expired(reservation_id, total, charged_at_expiry, in_doubt, first_sent_at)
@@ -212,7 +182,7 @@ class Charge:
                 unsettled = True
             else:
                 return True
-        in_doubt = not unsettled and (in_doubt or may_be_deleted(payment.first_sent_at))
+        in_doubt = not unsettled and (in_doubt or _may_be_deleted(payment.first_sent_at))
         if not (payment.held and in_doubt and self._was_settled(payment.amount)):
             return False
         return not await self._follow_name() or await self._pay_held(payment, in_doubt)
@@ -244,3 +214,33 @@ class Charge:
         if settled["unchargedMinor"] != "0":
             text = "budget %r has reached the largest total that it can store: %s of a cost of %s was not charged"
             logger.warning(text, budget["name"], settled["uncharged"], money.text(amount))
+
+
+@dataclass
+class _Payment:
+    """An amount to charge, and what its attempts share so that it is charged once.
+
+    Attributes:
+        held: The reservations to try.
+        work_key: Set from the first attempt at a direct charge on.
+        first_sent_at: When the first attempt began, by `clock.now`.
+    """
+
+    amount: int
+    held: list[str]
+    first_sent_at: float
+    work_key: str | None = None
+
+
+def transient_field(reserved_at: float) -> dict[str, bool]:
+    """Return the request field that lets the cluster delete a reservation soon after it ends, if that is safe."""
+    recent = clock.now() - reserved_at < TRANSIENT_SECONDS
+    return {"transient": True} if recent else {}
+
+
+def _may_be_deleted(first_sent_at: float) -> bool:
+    """Return whether a settlement is so old that its own first attempt may have had the reservation deleted.
+
+    That attempt is in doubt even if no error said so: the transport, and a merged request, retry by themselves.
+    """
+    return clock.now() - first_sent_at > RETRIES_KEPT_SECONDS

@@ -152,7 +152,7 @@ async def _forget(run: Run, key: CallKey) -> bool:
             return bool(response["state"] == "FORGOTTEN")
 
 
-def describe_error(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     """Format an exception for storage as a key's last error."""
     return f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS]
 
@@ -355,7 +355,7 @@ class _OnceHooks(StackableHooks):
             return  # this caller no longer holds the key
         classified = classify(error, unstorable=self._unstorable, shared=self._is_shared)
         verdict = classified.once
-        text = describe_error(classified.blamed)
+        text = _describe_error(classified.blamed)
         attempt_ended = self._job is not None and self._job.has_ended and verdict != "fail"
         if verdict == "release" or attempt_ended or frameworks.is_control_flow(error) or self._is_private(text):
             await self.abandon(error)

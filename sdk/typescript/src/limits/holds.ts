@@ -113,7 +113,7 @@ export async function holdDeclared(
  *
  * Throws `TimeoutError` if a resource was short for `timeoutMs`, and `BudgetExceededError` if waiting cannot help.
  */
-export async function acquireHold(unpinned: Space, request: HoldRequest): Promise<Hold> {
+async function acquireHold(unpinned: Space, request: HoldRequest): Promise<Hold> {
   const [space, { timeoutMs, signal }] = [unpinned.pin(), request];
   const settings = { leaseSeconds: undefined, wait: timeoutMs !== undefined, timeoutMs: timeoutMs ?? 0, signal };
   return new Hold(space, request, await acquire(space, holdResource(request), settings));
