@@ -124,6 +124,8 @@ def _variants(service, made, key):
             {"task_id": made["failed"]["taskId"]},
             {"task_id": made["failed durable"]["taskId"], "from_step": 2},
         ],
+        "tasks.fork": [{"task_id": made["kept"]["taskId"], "from_step": 2}],
+        "tasks.export": [{"task_id": made["kept"]["taskId"]}],
         "tasks.send": [
             {"topic": "chat", "data": 1},
             {"task_id": durable["taskId"], "topic": "chat", "data": 1},
@@ -167,6 +169,7 @@ def _variants(service, made, key):
             {"waits_for": "message"},
             run | {"waits_for": "message"},
             {"search": "no such label"},
+            {"search": "no such label", "include_ended": True},
         ],
         "scopes.create": [{"parent_id": service.root, "key": f"new-{key}"}],
         "scopes.cancel scopes.complete scopes.activity": [root, run],

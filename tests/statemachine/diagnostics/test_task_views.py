@@ -254,10 +254,29 @@ def test_a_count_stops_at_its_bound_and_a_list_continues(family, monkeypatch):
 
 
 def test_search_finds_unfinished_jobs_by_a_part_of_their_label_or_key(family):
-    family.complete(family.start("done", label="Müller AG"))
+    family.complete(done := family.start("done", label="Müller AG"))
     found = [park(family, "a", label="Review of MÜLLER"), family.start("müller-7", label="Invoice")]
     family.start("other")
     assert listed(family, search="Müller") == found
+    assert listed(family, search="Müller", include_ended=True) == [done, *found]
+
+
+def test_a_search_decodes_few_ended_jobs_for_each_page(family, monkeypatch):
+    monkeypatch.setattr(awaited, "READS_MAX", 2)
+    for key in "abcde":
+        family.complete(family.start(key, label=f"order {key}"))
+    found = pages(family, "tasks.list", search="order e", include_ended=True)
+    assert [len(page["tasks"]) for page in found] == [0, 0, 1]
+
+
+@pytest.mark.parametrize("order", ["oldest", "newest"])
+def test_list_selects_by_the_time_of_submission(family, order):
+    times = []
+    for key in "abc":
+        family.settle(1_000)
+        times.append(family.read(family.start(key))["createdAt"])
+    (page,) = pages(family, "tasks.list", order=order, created_after=times[1], created_before=times[2])
+    assert [task["taskKey"] for task in page["tasks"]] == ["b"]
 
 
 def test_a_read_of_many_tasks_equals_their_single_reads(family, monkeypatch):

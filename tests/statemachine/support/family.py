@@ -8,6 +8,8 @@ WORKER = {"holder": "ann", "holder_session": "s", "lease_seconds": LEASE_MS // 1
 class Family:
     """A run and a queue. Each task is delivered when it is submitted, and is known by its ID."""
 
+    history_format = 1  # of the worker
+
     def __init__(self, driver):
         self.driver = driver
         self.run = driver.do("scopes.create")["id"]
@@ -20,7 +22,8 @@ class Family:
         return result
 
     def admit(self):
-        task = self.do("tasks.admit", scope_id=self.run, mailbox_id=self.queue, history_format=1, **WORKER)
+        where = {"scope_id": self.run, "mailbox_id": self.queue}
+        task = self.do("tasks.admit", history_format=self.history_format, **where, **WORKER)
         self.deliveries[task["taskId"]] = {"message_id": task["messageId"], "token": task["token"]}
         return task["taskId"]
 

@@ -171,6 +171,7 @@ OWN: dict[str, dict[str, list[Any]]] = {
     },
     "tasks.send": {"step": [None, None, 1], "by": [None, None, None, "ann"]},
     "purges.restore-key": {"keyDigest": ["4b" * 16, "a3" * 16], "state": ["COMPLETED", "CANCELLED", "EXPIRED"]},
+    "tasks.fork": {"fromStep": [1, 2, 3], "keepAnswers": [True]},
     "tasks.restore-cost": {"cost": ["0", "0.0004", "7"], "estimatedCost": ["0", "0.0004"]},
     "tasks.restore-steps": {
         "historyId": ["tsk_one-1a"],

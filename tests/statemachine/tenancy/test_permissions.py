@@ -51,6 +51,8 @@ def test_query_requires_its_documented_permission(name: str) -> None:
         assert declared.permissions == READ
     elif name == "tasks.steps":  # `content` or `admin` alone can read bodies
         assert declared.permissions == WORK_OR_READ | CONTENT_OR_ADMIN
+    elif name == "tasks.export":
+        assert declared.permissions == CONTENT_OR_ADMIN
     elif name == "messages.failure":
         assert declared.permissions == WORK | CONTENT_OR_ADMIN
     else:

@@ -42,7 +42,10 @@ def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
         yield line | {"hasHistory": True}
         head = {"type": "history", "taskId": task.id, "historyId": history.public_id}
         head |= without_none(
-            format=history.format or None, keptUntil=_kept_until(history), undone=history.undone or None
+            format=history.format or None,
+            keptUntil=_kept_until(history),
+            undone=history.undone or None,
+            inherited=history.inherited or None,
         )
         for batch in _batches(_messages(view, history)):
             yield head | {"lastRecord": 0, "messages": batch}

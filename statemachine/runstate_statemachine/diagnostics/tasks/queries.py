@@ -43,10 +43,13 @@ from runstate_statemachine.schema.types import (
     Id,
     Key,
     Limit,
+    Name,
     Request,
     Response,
     Text,
+    Time,
     WaitMs,
+    time_ms,
 )
 from runstate_statemachine.store.pagination import PAGE_BYTES_MAX, decode_cursor, encode_cursor, page
 from runstate_statemachine.store.tables import Ordered, Topic
@@ -73,6 +76,15 @@ class ListTasks(Request, frozen=True):
     waits_for: Literal["message"] | None = None
     search: Key | None = None
     ids: Text | None = None
+    include_ended: bool = False
+    build: Name | None = None
+    declined: bool = False
+    created_after: Time | None = None
+    created_before: Time | None = None
+
+    @property
+    def is_for_unfinished(self) -> bool:
+        return self.waits_for is not None or self.declined or (self.search is not None and not self.include_ended)
 
 
 class Tasks(Response, frozen=True):
@@ -121,7 +133,9 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
 
     `taskKey` selects the task that has this key in the run `scopeId` itself. `parentId` selects the newest
     generations of a task's children. `waitsFor=message` selects the tasks that wait for a message. `search` selects the
-    unfinished tasks whose label or key contains a text, in any case.
+    unfinished tasks whose label or key contains a text, in any case, and with `includeEnded` the others too. `build`
+    selects by the build of the last attempt, and `declined` the unfinished tasks that a build has declined.
+    `createdAfter` includes its time, and `createdBefore` does not.
 
     `ids` is a comma-separated list of tasks, and takes no other parameter than `cursor`. The response has those that
     exist, in that order, each with all the fields of `GET /tasks/{taskId}`.
@@ -137,21 +151,29 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
     parent_id = None if request.parent_id is None else lifecycle.find_task(view, request.parent_id).family_id
     rows = view.rows(MESSAGES)
     state = request.state
+    after_ms = None if request.created_after is None else time_ms(request.created_after)
+    before_ms = None if request.created_before is None else time_ms(request.created_before)
     reader = WaitReader(view)
     found: list[TaskView] = []
 
     def may_match(key: str) -> bool:
         if mailbox_id is not None and not rows.is_in_group(TASKS_IN_QUEUE, mailbox_id, key):
             return False
-        if (request.waits_for or request.search) and rows.is_settled(key):
+        if request.is_for_unfinished and rows.is_settled(key):
             return False
         if state is None:
             return True
         return _final_state(view, key) == state if rows.is_settled(key) else state != SUCCEEDED
 
+    def is_too_old(task: Message) -> bool:
+        return after_ms is not None and task.created_at_ms < after_ms
+
+    def is_too_new(task: Message) -> bool:
+        return before_ms is not None and task.created_at_ms >= before_ms
+
     def collect(task: Message) -> bool:
-        if not _matches(view, task, request, root, parent_id):
-            if parent_id is not None and rows.is_settled(task.id):  # only decoding it shows that it is in another run
+        if is_too_old(task) or is_too_new(task) or not _matches(view, task, request, root, parent_id):
+            if rows.is_settled(task.id):  # it had to be decoded
                 reader.reads += 1
             return False
         waits_for = reader.waits_for(task)
@@ -175,6 +197,7 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
         collect,
         may_match=may_match,
         reverse=request.order == "newest",
+        stop=is_too_old if request.order == "newest" else is_too_new,
         more_groups=more_groups,
         is_full=reader.is_full,
     )
@@ -212,7 +235,7 @@ def _source(
     queue_id = request.mailbox_id
     if request.waits_for is not None:
         sources.append((DURABLE_IN_QUEUE, [queue_id]) if queue_id else (DURABLE_IN_SPACE, [view.space]))
-    elif request.search is not None:
+    elif request.is_for_unfinished:
         sources.append((UNSETTLED_TASKS, [view.space]))
     if root is not None:
         below = descendant_runs(view, root) if request.include_descendants else []
@@ -229,11 +252,14 @@ def _matches(view: View, task: Message, request: ListTasks, root: str | None, pa
         return False
     if parent_id is not None and task.parent_id != parent_id:
         return False
-    if request.search is not None:
-        # Case differs slightly between Unicode releases. That is harmless here, because no operation searches.
-        has_text = any(request.search.lower() in name.lower() for name in (task.display_name, task.key))
-        if not has_text or state_of(view, task) in TASK_FINAL_STATES:
-            return False
+    if request.build not in (None, task.build) or (request.declined and not task.declined_by):
+        return False
+    if request.is_for_unfinished and state_of(view, task) in TASK_FINAL_STATES:
+        return False
+    # Case differs slightly between Unicode releases. That is harmless here, because no operation searches.
+    text = None if request.search is None else request.search.lower()
+    if text is not None and not any(text in name.lower() for name in (task.display_name, task.key)):
+        return False
     return runs.is_visible(view, task) and (request.state is None or state_of(view, task) == request.state)
 
 

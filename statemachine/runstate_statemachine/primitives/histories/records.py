@@ -51,6 +51,8 @@ class History(Record, frozen=True):
         input: The job's input, while it is KEPT.
         undone: Whether a failure hook has undone its steps, so that a retry discards them.
         restarted_at_ms: The wall time of the last such retry.
+        fork_of: The task ID of the job that this one is a fork of.
+        inherited: The last number that was copied from that job's history.
     """
 
     id: str
@@ -79,6 +81,8 @@ class History(Record, frozen=True):
     input: bytes | UnsetType = UNSET
     undone: bool | UnsetType = UNSET
     restarted_at_ms: int | UnsetType = UNSET
+    fork_of: str | UnsetType = UNSET
+    inherited: int | UnsetType = UNSET
 
     def is_cut(self, number: int) -> bool:
         return bisect_right(self.cuts, number) % 2 == 1

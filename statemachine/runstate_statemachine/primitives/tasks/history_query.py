@@ -107,8 +107,9 @@ class Steps(Response, frozen=True, kw_only=True):
     `bytes` count against the limits. Records with a `delivery` up to `importedDelivery` were appended before an import,
     so the IDs in their bodies are invalid. `keepMs` is that of the last append. A task that has succeeded has its
     content only if there is a `keptUntil`. With `bodies`, the first page then has its `input`. `undone` is true if a
-    failure hook has undone the steps, so that a retry discards them. While `more` is true, continue after `nextRecord`
-    and `nextMessage`, even if this page is empty.
+    failure hook has undone the steps, so that a retry discards them. In a fork, the records up to the number
+    `inherited` are copies. While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is
+    empty.
     """
 
     history_id: str
@@ -118,6 +119,7 @@ class Steps(Response, frozen=True, kw_only=True):
     kept_until: str | UnsetType = UNSET
     input: Raw | UnsetType = UNSET
     undone: bool | UnsetType = UNSET
+    inherited: int | UnsetType = UNSET
     last_record: int
     record_count: int
     bytes: int
@@ -139,16 +141,18 @@ def get(view: View, request: GetSteps) -> Steps:
 
     `bodies` adds the other kinds of records, all bodies and the data of messages. It needs the permission `content` or
     `admin`, or else `work` and the `token` of the task's current delivery or of the failure hook that undoes it.
-    Success deletes all that `bodies` adds, unless the worker asked to keep it.
+    Success deletes all that `bodies` adds, unless the worker asked to keep it. The hook of a fork does not get the
+    steps that the original has run.
 
     `number` selects one record, its outcome, their parts and the message that it received.
     """
     for task in task_histories.generations(view, lifecycle.find_task(view, request.task_id)):
         if (history := histories.find(view, task.history_id)) is not None:
             break
+    owner_id = task.id if history is None else history.message_id
+    reader_id = _reader_id(view, owner_id, request.token)
     if request.bodies:
-        owner_id = task.id if history is None else history.message_id
-        require_content(view, _reader_id(view, owner_id, request.token), request.token, "the history's bodies")
+        require_content(view, reader_id, request.token, "the history's bodies")
     if history is None:
         return Steps(
             history_id=task_histories.public_id(view, task),
@@ -172,7 +176,9 @@ def get(view: View, request: GetSteps) -> Steps:
         at_record = number
         if (stored := view.rows(RECORDS).get((history.id, number))) is not None:
             size += RECORDS.size(stored)
-            if (record := effective_record(history, stored)) and (request.bodies or record.kind in LISTED):
+            record = effective_record(history, stored)
+            is_hidden = record is not None and reader_id != owner_id and _is_inherited_step(history, record)
+            if record is not None and not is_hidden and (request.bodies or record.kind in LISTED):
                 records.append(step_view(view, record, bodies=request.bodies))
         if size >= PAGE_BYTES:
             break
@@ -192,6 +198,7 @@ def get(view: View, request: GetSteps) -> Steps:
         kept_until=UNSET if history.kept_until_ms is UNSET else time_text(history.kept_until_ms),
         input=Raw(history.input) if history.input and shows_input else UNSET,
         undone=history.undone,
+        inherited=history.inherited,
         last_record=history.last_record,
         record_count=sum(history.counts),
         bytes=sum(history.sizes),
@@ -201,6 +208,11 @@ def get(view: View, request: GetSteps) -> Steps:
         next_message=at_message,
         more=any(record_numbers) or any(message_numbers),
     )
+
+
+def _is_inherited_step(history: History, record: HistoryRecord) -> bool:
+    """A fork runs a step itself if it has only the copy of the start."""
+    return record.kind == "step" and record.ended_by is not UNSET and record.ended_by <= (history.inherited or 0)
 
 
 def _selected(
@@ -231,6 +243,12 @@ def _reader_id(view: View, owner_id: str, token: str | None) -> str:
     return hook.job_id if hook is not None and is_hook else owner_id
 
 
+def may_read_content(view: View) -> bool:
+    """Return whether the caller may read content without a lease."""
+    key = view.rows(KEYS).find(BY_HASH, view.actor)
+    return key is not None and not CONTENT_OR_ADMIN.isdisjoint(key.permissions)
+
+
 def require_content(view: View, message_id: str, token: str | None, what: str) -> None:
     """Raise unless the caller holds the message's lease or may read content.
 
@@ -242,7 +260,7 @@ def require_content(view: View, message_id: str, token: str | None, what: str) -
         raise ApiError(FORBIDDEN, f"{text}; use a key that has one")
     if token is not None:
         find_leased(view, message_id, token)
-    elif CONTENT_OR_ADMIN.isdisjoint(key.permissions):
+    elif not may_read_content(view):
         raise ApiError(
             STALE_CLAIM,
             f"failed to read {what}: there is no token; pass that of the task's current delivery, or use an API key "

@@ -77,6 +77,7 @@ class RestoreSteps(Request, frozen=True):
     kept_until: Time | None = None
     input: Payload | UnsetType = UNSET
     undone: bool = False
+    inherited: Number | None = None
 
 
 @operation(
@@ -88,7 +89,7 @@ class RestoreSteps(Request, frozen=True):
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
     later_fields=LATER_FIELDS
-    | {"kept_until": 5, "input": 8, "undone": 8, "messages.offer": 9}
+    | {"kept_until": 5, "input": 8, "undone": 8, "messages.offer": 9, "inherited": 9}
     | dict.fromkeys(ANSWER_FIELDS, 7),
 )
 def restore(context: Context, request: RestoreSteps) -> StepsAppended:
@@ -96,8 +97,9 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
 
     To add more, repeat the request with the next records or messages. Those that exist are skipped. `lastRecord` is the
     number up to which the records are then complete. A task that has succeeded keeps their content only until
-    `keptUntil`, and so does its `input`. With `undone`, a retry discards the records. Fails with CONFLICT if the task
-    is running, was retried, or has a history of its own. The `cost` of the records is added to the task's.
+    `keptUntil`, and so does its `input`. With `undone`, a retry discards the records. `inherited` is that of a fork.
+    Fails with CONFLICT if the task is running, was retried, or has a history of its own. The `cost` of the records is
+    added to the task's.
     """
     task = lifecycle.find_task(context, request.task_id)
     found = histories.find(context, task.history_id)
@@ -126,6 +128,7 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
         history,
         public_id=request.history_id,
         format=request.format or 0,
+        inherited=request.inherited or UNSET,
         last_record=max(history.last_record, request.last_record),
         delivery_floor=max([history.delivery_floor or 0, *(record.delivery for record in request.records)]),
     )

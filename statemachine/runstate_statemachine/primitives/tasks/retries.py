@@ -380,6 +380,10 @@ def _lasting_obstacle(view: View, task: Message) -> str | None:
         return f"it is CANCELLED, and {cause}; {_SUBMIT_AGAIN}"
     if task.state not in (FAILED, CANCELLED):
         return f"it is {state_of(view, task)}, and only a FAILED job or one that a client cancelled can be retried"
+    history = histories.find(view, task.history_id)
+    if history is not None and history.inherited and hooks.starts_over(view, task):
+        # Starting over would repeat the original's steps, which nothing has undone.
+        return "it is a fork whose failure hook undoes only its own steps; fork the original again"
     if not task.payload:
         return (
             f"its input was not kept, because it failed in an old release or was imported without it; {_SUBMIT_AGAIN}"

@@ -136,6 +136,7 @@ class TaskView(Response, frozen=True):
     `hookFor` is present in the job of a failure hook, and is the task that has ended. That task has a `hook` until the
     hook has succeeded or is given up, and then an `endedHook`.
     `build` is that of the current or last attempt's worker, so an ended task has the build that finished it.
+    `forkOf` is the task of which this job is a fork.
     """
 
     id: str
@@ -185,6 +186,7 @@ class TaskView(Response, frozen=True):
     hook: HookView | UnsetType = UNSET
     ended_hook: EndedHookView | UnsetType = UNSET
     build: str | UnsetType = UNSET
+    fork_of: str | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -266,6 +268,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         hook=_hook_view(view, task) if ended and status.state != SUCCEEDED else UNSET,
         ended_hook=UNSET if task.ended_hook is UNSET else _ended_hook_view(task.ended_hook),
         build=task.build,
+        fork_of=UNSET if history is None else history.fork_of,
     )
 
 

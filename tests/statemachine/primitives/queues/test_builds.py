@@ -55,10 +55,12 @@ def test_declined_task_goes_to_any_other_build_with_all_its_attempts(jobs, taker
 @pytest.mark.parametrize("build", ["old", None])
 def test_task_has_the_build_that_finished_it(driver, jobs, build):
     task_id = jobs.declined("parked")
-    assert jobs.get(task_id)["build"] == "new"
+    jobs.submit("fresh", delay_seconds=60)
+    assert [task["build"] for task in driver.ask("tasks.list", declined=True)["tasks"]] == ["new"]
     jobs.take(build)
     jobs.complete()
     assert driver.ask("tasks.list", ids=task_id)["tasks"][0].get("build") == build
+    assert len(driver.ask("tasks.list", build="old")["tasks"]) == (build == "old")
 
 
 def test_worker_for_leftovers_takes_no_other_task(jobs):

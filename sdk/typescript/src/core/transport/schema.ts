@@ -646,6 +646,21 @@ export interface components {
             currency?: string;
             actions?: components["schemas"]["Actions"];
         };
+        ExportedJob: {
+            exportedJob: number;
+            queue: string;
+            job: components["schemas"]["TaskView"];
+            input: unknown;
+            runs: components["schemas"]["HandlerRun"][];
+            historyId: string;
+            historyFormat?: number;
+            importedDelivery?: number;
+            inherited?: number;
+            records: components["schemas"]["StepView"][];
+            messages: components["schemas"]["SentView"][];
+            subAgents: components["schemas"]["SubAgent"][];
+            nextCursor: string | null;
+        };
         FailOnce: {
             scopeId: string;
             key: string;
@@ -2058,6 +2073,7 @@ export interface components {
             keptUntil?: string;
             input?: unknown;
             undone?: boolean;
+            inherited?: number;
             lastRecord: number;
             recordCount: number;
             bytes: number;
@@ -2129,6 +2145,12 @@ export interface components {
         StreamsReadRequest: {
             streams: components["schemas"]["StreamPosition"][];
             waitMs?: number;
+        };
+        SubAgent: {
+            id: string;
+            taskKey: string;
+            scopeId: string;
+            outcome: unknown;
         };
         TakenBack: {
             messageId: string;
@@ -2233,6 +2255,7 @@ export interface components {
             hook?: components["schemas"]["HookView"];
             endedHook?: components["schemas"]["EndedHookView"];
             build?: string;
+            forkOf?: string;
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -2278,6 +2301,10 @@ export interface components {
         TasksDetachRequest: {
             subscriberId: string;
         };
+        TasksForkRequest: {
+            fromStep: number;
+            keepAnswers?: boolean;
+        };
         TasksJoinRequest: {
             subscriberId: string;
             scopeId: string;
@@ -2299,6 +2326,7 @@ export interface components {
             keptUntil?: string | null;
             input?: unknown;
             undone?: boolean;
+            inherited?: number | null;
         };
         TasksRetried: {
             changed: number;
@@ -3232,6 +3260,11 @@ export interface components {
                     waitsFor?: "message";
                     search?: string;
                     ids?: string;
+                    includeEnded?: boolean;
+                    build?: string;
+                    declined?: boolean;
+                    createdAfter?: string;
+                    createdBefore?: string;
                 };
                 response: components["schemas"]["Tasks"];
             };
@@ -3273,12 +3306,22 @@ export interface components {
                 body: components["schemas"]["TasksDetachRequest"];
                 response: components["schemas"]["TaskView"];
             };
+            "GET /tasks/{taskId}/export": {
+                query: {
+                    cursor?: string;
+                };
+                response: components["schemas"]["ExportedJob"];
+            };
             "GET /tasks/{taskId}/family": {
                 query: {
                     limit?: number;
                     cursor?: string;
                 };
                 response: components["schemas"]["Family"];
+            };
+            "POST /tasks/{taskId}/fork": {
+                body: components["schemas"]["TasksForkRequest"];
+                response: components["schemas"]["TaskView"];
             };
             "POST /tasks/{taskId}/join": {
                 body: components["schemas"]["TasksJoinRequest"];
