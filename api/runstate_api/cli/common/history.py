@@ -31,8 +31,8 @@ def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Ro
     A record has `restart` if an earlier delivery appended the one before it. `discards` counts the discarded records,
     including the kinds that are not listed. With `content`, each record has that unless it has been deleted.
     `keptUntil` is present while a task that has succeeded keeps its content, and with `content` so is its `input`.
-    `undone` is present if a failure hook has undone the steps. A wait has `abandonedAfterMs` if a step around it ended
-    before it did.
+    `undone` is present if a failure hook has undone the steps, and `inherited` in a fork. A wait has `abandonedAfterMs`
+    if a step around it ended before it did.
     """
     if "steps" not in task:
         return None
@@ -46,7 +46,7 @@ def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Ro
             page = space.get(f"/tasks/{task['id']}/steps", **after, bodies="true" if content else None)
         records += page["records"]
         messages += page["messages"]
-        kept |= {name: page[name] for name in ("keptUntil", "input", "undone") if name in page}
+        kept |= {name: page[name] for name in ("keptUntil", "input", "undone", "inherited") if name in page}
     if content:
         records = add_contents(records, messages)
     for before, record in pairwise(records):

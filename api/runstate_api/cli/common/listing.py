@@ -8,10 +8,12 @@ import argparse
 import json
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import datetime, timedelta
 from typing import Any
 
 from runstate_api.cli.client.settings import add_connection_options
-from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.core.durations import time_or_age
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 
 LIMIT_DEFAULT = 100
@@ -42,6 +44,20 @@ def add_list_options(
 def add_run_option(parser: argparse.ArgumentParser, help_text: str, *aliases: str) -> None:
     """Add the `--run` flag, whose value `find_run` resolves."""
     parser.add_argument("--run", *aliases, dest="of_run", metavar="RUN", help=f"{help_text} (name, key or ID)")
+
+
+def add_time_options(parser: argparse.ArgumentParser, what: str) -> None:
+    """Add the flags that `time_filter` reads. `what` is the plural noun for the rows."""
+    for flag, when in (("--since", "at or after"), ("--until", "before")):
+        parser.add_argument(flag, type=time_or_age, metavar="WHEN", help=f"show only {what} created {when} this time")
+
+
+def time_filter(arguments: argparse.Namespace, now: datetime) -> Row:
+    """Convert `--since` and `--until` to API parameters."""
+    since, until = (now - at if isinstance(at, timedelta) else at for at in (arguments.since, arguments.until))
+    if since and until and since >= until:
+        raise CommandError("--since must be earlier than --until, as in `--since 2h --until 1h`", EXIT_USAGE)
+    return {"createdAfter": since and since.isoformat(), "createdBefore": until and until.isoformat()}
 
 
 def find_queue(queues: Sequence[Row], text: str) -> str:

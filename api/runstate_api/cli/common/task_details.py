@@ -96,6 +96,11 @@ def detail_lines(task: Row, attempts: list[Row], history: Row | None, now: datet
         yield f"Its deadline is {relative(task['deadline'], now)}"
     if "retryOf" in task:
         yield f"It is generation {task['generation']}, a retry of {task['retryOf']}"
+    if "forkOf" in task:
+        copies = f", whose records up to {history['inherited']} it has" if history and "inherited" in history else ""
+        yield f"It is a fork of {task['forkOf']}{copies}"
+    if "build" in task:
+        yield f"Its last attempt ran on build {task['build']!r}"
     if "retriedAs" in task:
         yield f"It was retried as {task['retriedAs']}"
     elif task.get("outcomeReason") == GATHER_ENDED:

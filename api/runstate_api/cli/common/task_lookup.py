@@ -13,34 +13,36 @@ TASK_HELP = "ID, label or key of a job, from `runstate jobs`; a retried job stan
 
 
 class NoSuchTaskError(CommandError):
-    """No unfinished task has the given label or key."""
+    """No task has the given label or key."""
 
 
 class NoSuchFailureError(CommandError):
     """No failed task has the given label or key."""
 
 
-def find_task(space: SpaceReader, text: str) -> Row:
-    """Return the latest generation of the task with this ID, or the only unfinished task with this label or key."""
+def find_task(space: SpaceReader, text: str, *, include_ended: bool = False) -> Row:
+    """Return the latest generation of the task with this ID, or the only task with this label or key.
+
+    A label or key selects among the unfinished tasks, unless `include_ended` is true.
+    """
     if text.startswith("tsk_"):
         task = space.get(f"/tasks/{segment(text)}")
         while "retriedAs" in task:
             task = space.get(f"/tasks/{task['retriedAs']}")
         return task
     search = text[:SEARCH_LENGTH_MAX] or None
+    listed = space.rows("/tasks", "tasks", search=search, includeEnded="true" if include_ended else None)
     found = {
-        task["id"]: task
-        for state in ("PENDING", "RUNNING")  # in this order, so that a task that starts meanwhile is found
-        for task in space.rows("/tasks", "tasks", state=state, search=search)
-        if text in (task["taskKey"], task["label"])
+        task["id"]: task for task in listed if text in (task["taskKey"], task["label"]) and "retriedAs" not in task
     }
+    noun = "job" if include_ended else "unfinished job"
     if not found:
         raise NoSuchTaskError(
-            f"no unfinished job has the ID, label or key {text!r}; pass an ID from `runstate jobs --state all`"
+            f"no {noun} has the ID, label or key {text!r}; pass an ID from `runstate jobs --state all`"
         )
     if len(found) > 1:
         ids = ", ".join(list(found)[:SHOWN_NAMES_MAX])
-        raise CommandError(f"{len(found)} unfinished jobs are named {text!r}; pass one of their IDs: {ids}")
+        raise CommandError(f"{len(found)} {noun}s are named {text!r}; pass one of their IDs: {ids}")
     return next(iter(found.values()))
 
 

@@ -132,7 +132,7 @@ def _retry_from_step(arguments: argparse.Namespace, space: SpaceWriter, filters:
     name = describe_task(task)
     failure = f"failed to retry {name} from step {step}"
     if task["state"] not in ("FAILED", "CANCELLED"):
-        remedy = "; cancel it first with `runstate cancel`" if task["state"] in UNFINISHED else ""
+        remedy = "; cancel it first with `runstate cancel`" if task["state"] in UNFINISHED else "; use `runstate fork`"
         raise CommandError(f"{failure}: it is {task['state'].lower()}, not failed or cancelled{remedy}")
     history = fetch_history(space, task)
     if history is None or not any(record["number"] >= step for record in history["records"]):

@@ -7,10 +7,23 @@ import textwrap
 # `transfer` is left out, because it is a short form of `cluster transfer`.
 GROUPS = {
     "Get started": ("up", "demo", "mcp", "meter", "completion"),
-    "Monitor work": ("top", "runs", "jobs", "queues", "holders", "waits", "spending", "events", "tail", "explain"),
+    "Monitor work": (
+        "top",
+        "runs",
+        "jobs",
+        "queues",
+        "holders",
+        "waits",
+        "spending",
+        "events",
+        "tail",
+        "explain",
+        "export",
+    ),
     "Control work": (
         "failed",
         "retry",
+        "fork",
         "cancel",
         "wake",
         "send",

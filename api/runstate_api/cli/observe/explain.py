@@ -254,8 +254,7 @@ def register(commands: Commands) -> None:
     explain.add_argument(
         "what",
         metavar="ID",
-        help="ID of a job, message, waiter or hold, ID or name of a run or queue, key of a run, or label of a "
-        "failed or unfinished job",
+        help="ID of a job, message, waiter or hold, ID or name of a run or queue, key of a run, or label of a job",
     )
     explain.add_argument(
         "--limit",
@@ -303,10 +302,10 @@ def _explain(space: SpaceReader, what: str, limit: int, *, content: bool) -> tup
         return explain_run(space, str(find_run(space, what)))
     with suppress(NoSuchFailureError):
         return explain_one(space, find_failed_task(space, what, {}), limit, content=content)
-    with suppress(NoSuchTaskError):
-        return explain_one(space, find_task(space, what)["id"], limit, content=content)
+    for include_ended in (False, True):
+        with suppress(NoSuchTaskError):
+            return explain_one(space, find_task(space, what, include_ended=include_ended)["id"], limit, content=content)
     raise CommandError(
         f"{what!r} not found: pass the ID of a job (tsk_…), message (msg_…) or waiter (wtr_…), the ID or name of a "
-        "run or queue, or the label of a failed or unfinished job. Run `runstate jobs --state all` or "
-        "`runstate waits` to see IDs"
+        "run or queue, or the label of a job. Run `runstate jobs --search TEXT` or `runstate waits` to see IDs"
     )

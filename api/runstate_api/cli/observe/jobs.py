@@ -6,7 +6,16 @@ from datetime import datetime
 from itertools import islice
 
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, notify, show
+from runstate_api.cli.common.listing import (
+    Row,
+    add_list_options,
+    add_run_option,
+    add_time_options,
+    find_queue,
+    notify,
+    show,
+    time_filter,
+)
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.common.task_lookup import UNFINISHED, find_task
 from runstate_api.cli.common.task_status import QUESTION_HINT, is_paused, state_text, status_details, topics_text
@@ -22,15 +31,15 @@ def register(commands: Commands) -> None:
         "jobs",
         help="list jobs",
         description="List a space's jobs. By default, show running jobs and then pending ones. Use `runstate "
-        "explain JOB` to see why a job has not started. "
+        "explain JOB` to see why a job has not started. With --search, --build, --since or --until, search jobs in "
+        "every state, and show the newest first. "
         "LABEL describes the input, or is the job's key if it has no label.",
     )
     jobs.add_argument(
         "--state",
         type=str.upper,
         choices=STATES,
-        default=STATES[0],
-        help="show only jobs in this state; PENDING includes paused jobs (default: %(default)s)",
+        help="show only jobs in this state; PENDING includes paused jobs (default: UNFINISHED, or ALL in a search)",
     )
     jobs.add_argument("--queue", metavar="QUEUE", help="show only jobs in this queue (name or ID)")
     add_run_option(jobs, "show only jobs in this run")
@@ -45,11 +54,15 @@ def register(commands: Commands) -> None:
         help="show only jobs that wait for a message or for the answer to a question; implies --descendants",
     )
     jobs.add_argument("--parent", metavar="JOB", help="show only jobs that this job has sent (ID or label)")
+    jobs.add_argument("--search", metavar="TEXT", help="show only jobs whose label or key contains this, in any case")
+    jobs.add_argument("--build", metavar="BUILD", help="show only jobs whose last attempt ran on this RUNSTATE_BUILD")
+    add_time_options(jobs, "jobs")
     add_list_options(jobs, _run, "jobs")
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
+    arguments.state = arguments.state or ("ALL" if _is_search(arguments) else "UNFINISHED")
     queues = space.get("/mailboxes")["mailboxes"]
     queue_id = None if arguments.queue is None else find_queue(queues, arguments.queue)
     rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit + 1))
@@ -81,10 +94,17 @@ def _run(arguments: argparse.Namespace) -> int:
     return show(arguments, rows, headings, cells, cut=("QUEUE", "LABEL", "HOLDER", "DETAILS"), empty=empty)
 
 
+def _is_search(arguments: argparse.Namespace) -> bool:
+    return any(getattr(arguments, flag) is not None for flag in ("search", "build", "since", "until"))
+
+
 def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None, queue_id: str | None) -> Iterator[Row]:
     states = {"UNFINISHED": UNFINISHED, "ALL": (None,)}.get(arguments.state, (arguments.state,))
     below = "true" if arguments.descendants or arguments.waiting else None
     filters = {"scopeId": run_id, "mailboxId": queue_id, "includeDescendants": below}
+    if _is_search(arguments):
+        filters |= {"search": arguments.search, "build": arguments.build, "includeEnded": "true", "order": "newest"}
+        filters |= time_filter(arguments, space.now)
     if arguments.waiting:
         filters["waitsFor"] = "message"
         if states == UNFINISHED:  # the filter implies that, and one pass lists the jobs by age

@@ -2,14 +2,21 @@
 
 import argparse
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import datetime
 from itertools import islice
 
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, run_tag, show
+from runstate_api.cli.common.listing import (
+    Row,
+    add_list_options,
+    add_run_option,
+    add_time_options,
+    run_tag,
+    show,
+    time_filter,
+)
 from runstate_api.cli.common.run_lookup import find_run
-from runstate_api.cli.core.durations import age, relative, time_or_age
-from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.durations import age, relative
 from runstate_api.cli.core.types import Commands
 
 STATES = ("ACTIVE", "COMPLETED", "CANCELLED", "EXPIRED", "ALL")
@@ -39,8 +46,7 @@ def register(commands: Commands) -> None:
         metavar="NAME=VALUE",
         help="show only runs that have or inherit this tag; repeat it to require several",
     )
-    runs.add_argument("--since", type=time_or_age, metavar="WHEN", help="show only runs created at or after this time")
-    runs.add_argument("--until", type=time_or_age, metavar="WHEN", help="show only runs created before this time")
+    add_time_options(runs, "runs")
     runs.add_argument("--newest", action="store_true", help="list the newest runs first")
     add_list_options(runs, _run, "runs")
 
@@ -72,9 +78,6 @@ def _run(arguments: argparse.Namespace) -> int:
 def _matches(
     space: SpaceReader, arguments: argparse.Namespace, state: str | None, parent_id: str | None
 ) -> Iterator[Row]:
-    since, until = (space.now - at if isinstance(at, timedelta) else at for at in (arguments.since, arguments.until))
-    if since and until and since >= until:
-        raise CommandError("--since must be earlier than --until, as in `--since 2h --until 1h`", EXIT_USAGE)
     tags = arguments.tag or []
     listed = space.rows(
         "/scopes",
@@ -84,9 +87,8 @@ def _matches(
         effective=state,
         key=arguments.key,
         tag="=".join(tags[0]) if tags else None,  # the cluster filters by one tag
-        createdAfter=since and since.isoformat(),
-        createdBefore=until and until.isoformat(),
         order="newest" if arguments.newest else None,
+        **time_filter(arguments, space.now),
     )
     return (run for run in listed if all(tag in run["tags"].items() for tag in tags))
 

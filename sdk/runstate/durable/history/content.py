@@ -9,6 +9,7 @@ import base64
 import json
 import zlib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from runstate._core.values import payloads
@@ -62,6 +63,17 @@ def read_contents(
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError, zlib.error):
             contents[number] = {"omitted": "its record is incomplete or has an unknown form"}
     return contents
+
+
+def read_bodies(records: Sequence[Fields], kinds: Sequence[str]) -> list[Fields]:
+    """Return the bodies of the records of some kinds, except those that are incomplete or too large."""
+    live = {row["number"]: row for row in records if "body" in row}
+    reader = _Reader(live, None, strict=False)
+    bodies = []
+    for row in (each for each in live.values() if each["kind"] in kinds):
+        with suppress(_TooLargeError, ValueError, RecursionError, zlib.error):
+            bodies.append(reader.body(row))
+    return [body for body in bodies if isinstance(body, dict)]
 
 
 class _Reader:

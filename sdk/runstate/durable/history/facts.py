@@ -12,6 +12,7 @@ from runstate._core.identity.keys import hash_args
 from runstate.durable.history.rules import HANDLER
 from runstate.durable.history.store import Fields, Store
 
+FORK_MARK = "@"
 STEP_BYTES_MAX = 2 << 20  # of embeddings
 
 
@@ -66,6 +67,11 @@ class Facts:
         key = hash_args([self._store.id, HANDLER, call, self._store.last_loaded])
         self.record(call, key)
         return key
+
+    def child_key(self, *identity: Any) -> str:
+        """Like `key`, for a child run. A fork replays the original's key, and adds a mark to get a run of its own."""
+        mark = f"{FORK_MARK}{hash_args([self._store.id])[:16]}" if self._store.inherited else ""
+        return self.key("child", *identity) + mark
 
     def home(self, path: Sequence[str | None], *identity: Any) -> Sequence[str | None]:
         """Return the path of the child run in which a call belongs, given that of the caller's.

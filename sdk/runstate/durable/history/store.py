@@ -86,6 +86,7 @@ class Store:
         history: The records, including those that are still being written.
         origin: The format in which it began, and what it therefore lacks.
         imported: The numbers of the records that were appended before an import.
+        inherited: In a fork, the number of the last record that is a copy of the original's. Otherwise 0.
         children: The endings of other jobs, by their IDs. An import changes the IDs, so it leaves none.
         is_resumed: Whether an earlier attempt has left records.
         last_loaded: The number of the last record of an earlier attempt, or 0.
@@ -112,6 +113,7 @@ class Store:
         self.history = History(build=build)
         self.origin = upcast.Origin()
         self.imported: set[int] = set()
+        self.inherited = 0
         self.children: dict[str, list[Record]] = {}
         self.is_resumed = self.has_appended = False
         self.last_loaded = 0
@@ -145,6 +147,7 @@ class Store:
         self._count, self._bytes = first["recordCount"], first["bytes"]
         self.is_resumed = self._count > 0
         self._stored_keep_ms = first.get("keepMs")
+        self.inherited = first.get("inherited", 0)
         for row in (row for page in pages for row in page["records"] if "body" in row):
             if row["kind"] != "part":
                 heads.append((row, [row["body"]]))

@@ -26,10 +26,13 @@ def written_by(error: Exception, builds: Iterable[str | None]) -> Exception:
 
 
 def other_builds(store: Store) -> list[str | None]:
-    """Return the other builds that have recorded calls, newest first, if this one has a name. Hold the store's lock."""
+    """Return the other builds that have recorded calls, newest first, if this one has a name. Hold the store's lock.
+
+    A fork is meant for the current code, so it never waits for the build of the original.
+    """
     own = store.history.build
     calls = sorted(store.history.records_with("key"), key=lambda call: -call.number)
-    names = dict.fromkeys(call.body.get("build") for call in calls)
+    names = dict.fromkeys(call.body.get("build") for call in calls if call.number > store.inherited)
     return [] if own is None else [name for name in names if name != own]
 
 

@@ -75,7 +75,8 @@ async def find_job_id(job: JobContext, store: Store) -> str:
     """Return the ID that the handler must see."""
     message = job.delivery.message
     newest = store.history.newest_call()
-    if newest is None or newest.number in store.imported:  # an import invalidates the recorded IDs
+    # An import invalidates the recorded IDs, and the copies in a fork have the original's.
+    if newest is None or newest.number in store.imported or newest.number <= store.inherited:
         return str((await _trace_back(job, store, 1))["id"] if "retryOf" in message else message["taskId"])
     if "job" in newest.body or "retryOf" not in message:
         return str(newest.body.get("job", message["taskId"]))

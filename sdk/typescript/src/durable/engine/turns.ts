@@ -122,7 +122,7 @@ function patienceMs({ replay, results, execution }: Routine): number {
 
 /** Code that may not fit the history must run no step, or the code that fits could no longer replay the job. */
 function mayRunAhead({ execution: { store, job } }: Routine): boolean {
-  return otherBuilds(store.history).length === 0 && !store.history.versionTrial(job.taskId!);
+  return otherBuilds(store).length === 0 && !store.history.versionTrial(job.taskId!);
 }
 
 /** Lets a call go ahead with its own record, and all others that have one, until the order is restored. */
@@ -190,7 +190,7 @@ function divergence({ replay, execution }: Routine, awaited: HistoryRecord, caus
   const after = then ? `, and ${describe(then)} comes after it` : '';
   const problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
   if (check) return problem;
-  if (otherBuilds(store.history).length > 0) return `${problem} Another build has recorded the job.`;
+  if (otherBuilds(store).length > 0) return `${problem} Another build has recorded the job.`;
   if (settings.hasUndo) return `${problem} ${STARTS_OVER}`;
   let remedy = store.history.build === undefined ? NEEDS_OLD_CODE : NEEDS_OWN_BUILD;
   if (settings.version > 1)

@@ -110,6 +110,20 @@ export async function readContents(
   return contents;
 }
 
+/** Returns the bodies of the records of some kinds, except those that are incomplete or too large. */
+export function readBodies(records: readonly Row[], kinds: readonly Row['kind'][]): Body[] {
+  const live = records.filter(({ body }) => body !== undefined);
+  const reader = new Reader(live, () => Promise.resolve());
+  const bodyOf = (row: Row): Body[] => {
+    try {
+      return [{ ...reader.body(row) }];
+    } catch {
+      return [];
+    }
+  };
+  return live.filter(({ kind }) => kinds.includes(kind)).flatMap(bodyOf);
+}
+
 class Reader {
   readonly #rows: Map<number, Row>;
   #left = TOTAL_BYTES_MAX;

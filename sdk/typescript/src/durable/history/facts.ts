@@ -5,6 +5,7 @@ import { parse, toJson } from '../../core/runtime/json.js';
 import { HANDLER } from './rules.js';
 import type { Store } from './store.js';
 
+export const FORK_MARK = '@';
 const STEP_BYTES_MAX = 2 << 20; // of embeddings
 
 /**
@@ -58,6 +59,12 @@ export class Facts {
     const key = hashArguments([this.store.id, HANDLER, call, this.store.lastLoaded]);
     this.record(call, key);
     return key;
+  }
+
+  /** Like `key`, for a child run. A fork replays the original's key, and adds a mark to get a run of its own. */
+  childKey(...identity: unknown[]): string {
+    const mark = this.store.inherited ? `${FORK_MARK}${hashArguments([this.store.id]).slice(0, 16)}` : '';
+    return this.key('child', ...identity) + mark;
   }
 
   /**

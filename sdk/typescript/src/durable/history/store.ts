@@ -105,6 +105,8 @@ export class Store {
   origin = new Origin();
   /** The numbers of the records that were appended before an import. */
   readonly imported = new Set<number>();
+  /** In a fork, the number of the last record that is a copy of the original's. Otherwise 0. */
+  inherited = 0;
   /** The endings of other jobs, by their IDs. An import changes the IDs, so it leaves none. */
   readonly children = new Map<string, HistoryRecord[]>();
   /** Whether an earlier attempt has left records. */
@@ -170,6 +172,7 @@ export class Store {
     ({ historyId: this.id, lastRecord: this.#lastRecord, recordCount: this.#count, bytes: this.#bytes } = pages[0]!);
     [this.isResumed, this.#storedKeepMs] = [this.#count > 0, pages[0]!.keepMs];
     this.lastLoaded = this.#lastRecord;
+    this.inherited = pages[0]!.inherited ?? 0;
     const heads: { row: Wire<'StepView'>; parts: string[] }[] = [];
     for (const row of pages.flatMap(({ records }) => records).filter(({ body }) => body !== undefined)) {
       const last = heads.at(-1);

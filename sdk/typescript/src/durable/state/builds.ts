@@ -4,6 +4,7 @@ import type { Wire } from '../../core/transport/routes.js';
 import type { Verdict } from '../../core/work/verdicts.js';
 import { DivergedError } from '../../errors.js';
 import { type Body, HANDLER, type History } from '../history/rules.js';
+import type { Store } from '../history/store.js';
 import { type Execution, runningAttempts } from './routines.js';
 
 /** How many the cluster takes. */
@@ -23,23 +24,24 @@ export function writtenBy(error: Error, builds: (string | undefined)[]): Error {
 }
 
 /** Returns the other builds that have recorded calls, newest first, if this one has a name. */
-export function otherBuilds(history: History): (string | undefined)[] {
+export function otherBuilds({ history, inherited }: Store): (string | undefined)[] {
   if (history.build === undefined) return [];
   const calls = history.recordsWith('key').sort((a, b) => b.number - a.number);
-  return [...new Set(calls.map(({ body }) => body.build))].filter((name) => name !== history.build);
+  const own = calls.filter(({ number }) => number > inherited);
+  return [...new Set(own.map(({ body }) => body.build))].filter((name) => name !== history.build);
 }
 
 /** Returns the `decline` of a nack, or `undefined` if this build has recorded the whole history, or has no name. */
-export function declineFields({ store: { history } }: Execution): Wire<'Decline'> | undefined {
-  const others = otherBuilds(history);
-  return others.length > 0 ? fieldsOf(history, others) : undefined;
+export function declineFields({ store }: Execution): Wire<'Decline'> | undefined {
+  const others = otherBuilds(store);
+  return others.length > 0 ? fieldsOf(store.history, others) : undefined;
 }
 
 /** Returns the `decline` of a nack, if what another build has written may be the cause of a failure. */
 export function declineAfter(execution: Execution, { job, blamed, cause }: Verdict): Wire<'Decline'> | undefined {
   const { history } = execution.store;
   const builds = writers.get(blamed as object);
-  if (builds && history.build !== undefined) return fieldsOf(history, [...builds, ...otherBuilds(history)]);
+  if (builds && history.build !== undefined) return fieldsOf(history, [...builds, ...otherBuilds(execution.store)]);
   if (blamed instanceof DivergedError) return declineFields(execution);
   // A framework throws its own error for a tool that is gone. Any other final error is the handler's decision.
   if (job !== 'retry') return undefined;

@@ -72,8 +72,10 @@ export async function findJobId(job: JobContext, store: Store): Promise<string> 
   const taskId = job.taskId!;
   const isRetry = Boolean(job.delivery.message.retryOf);
   const newest = store.history.newestCall();
-  // An import invalidates the recorded IDs.
-  if (!newest || store.imported.has(newest.number)) return isRetry ? (await traceBack(job, store, 1)).id : taskId;
+  // An import invalidates the recorded IDs, and the copies in a fork have the original's.
+  if (!newest || store.imported.has(newest.number) || newest.number <= store.inherited) {
+    return isRetry ? (await traceBack(job, store, 1)).id : taskId;
+  }
   if (newest.body.job !== undefined || !isRetry) return newest.body.job ?? taskId;
   // SDK 0.2.0 gave each generation its own ID, so only the last one that recorded a call can have passed it to one.
   const generation = newest.generation!;
