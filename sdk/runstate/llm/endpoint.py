@@ -34,7 +34,8 @@ class Endpoint[T]:
         else:
             self._providers = check_url(providers, "endpoint")
             urls = {self._providers}
-        self._metering, self._transport = metering, transport
+        self._metering = metering
+        self._transport = transport
         self._http = library_of(transport, sync=False)
         self._forwarder = Forwarder(metering.account, urls)
         self._entered = False

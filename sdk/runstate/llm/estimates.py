@@ -37,14 +37,16 @@ class Estimator:
 
     def expected(self, demand: Demand, *, refund: bool) -> tuple[int, int]:
         """Return the input and output tokens to take from the quotas."""
-        recent, limit = max(self._outputs), demand.output_limit
+        recent = max(self._outputs)
+        limit = demand.output_limit
         output = recent if limit is None else min(limit, recent) if refund else limit
         return demand.counted_input(self._input(demand)), demand.choices * output
 
     def typical(self, demand: Demand) -> Usage:
         """Return the usage to reserve money for under `reserve="estimate"`, where too much would refuse the call."""
         recent = self._typical_outputs.copy()
-        mean, limit = -(-sum(recent) // len(recent)), demand.output_limit
+        mean = -(-sum(recent) // len(recent))
+        limit = demand.output_limit
         output = mean if limit is None else min(limit, mean)
         return replace(self._input(demand), output_tokens=demand.choices * output)
 
@@ -53,7 +55,8 @@ class Estimator:
 
         The output is at least typical, because reasoning can be hidden, and some providers finish the answer.
         """
-        typical, reported = self.typical(demand), partial.reported or Usage()
+        typical = self.typical(demand)
+        reported = partial.reported or Usage()
         output = max(partial.output_tokens, typical.output_tokens)
         if demand.output_limit is not None:
             output = min(output, demand.choices * demand.output_limit)
@@ -78,7 +81,8 @@ class Estimator:
 
     def _input(self, demand: Demand) -> Usage:
         """Return the expected input, with the shares that recent calls read from the cache and wrote to it."""
-        tokens, recent = demand.input_tokens + self._hidden(demand), self._inputs[demand.marks_cache].copy()
+        tokens = demand.input_tokens + self._hidden(demand)
+        recent = self._inputs[demand.marks_cache].copy()
         total = max(1, sum(usage.input_tokens for usage in recent))
         written = tokens * sum(usage.cache_write_tokens for usage in recent) // total
         return Usage(

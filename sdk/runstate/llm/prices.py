@@ -102,7 +102,8 @@ class Prices:
                 if not rates:  # the model keeps the list's prices
                     continue
             self._rates.setdefault(" ".join(sorted(options)), {})[model] = _parse(rates, what)
-        self._provider, self._name = provider, name
+        self._provider = provider
+        self._name = name
         if not load:
             return
         bundled = _bundled()
@@ -233,13 +234,15 @@ class Prices:
 
     def _find_standard(self, demand: Demand, billed: str) -> tuple[Pricing, bool]:
         """Return the price of the billed model, or else of the requested one, and whether that is another model."""
-        own, requested = self._rates[""], demand.model
+        own = self._rates[""]
+        requested = demand.model
         renamed = billed != requested and undated(billed) != undated(requested)
         if (rates := find_entry(own, *_entry_names(billed, requested))) is not None:
             price = partial(self._own_cost, rates, demand, billed)
             # An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
             if renamed and find_entry(own, billed) is None:
-                first, second = self._listed(demand, requested), self._listed(demand, billed)
+                first = self._listed(demand, requested)
+                second = self._listed(demand, billed)
                 return price, bool(first and second and first.model is not second.model)
             return price, False
         if listing := self._listed(demand, billed):
@@ -374,7 +377,8 @@ def _look_up(given: str | None, url: str | None, cloud: str | None, api: str | N
 def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
     import genai_prices
 
-    provider, model = listing.provider, listing.model
+    provider = listing.provider
+    model = listing.model
     counts = {"input_tokens": 0, "output_tokens": 0, **usage.counts()}
     if written_12h := counts.pop("cache_write_12h_tokens", 0):  # these count as plain input, and get a surcharge
         counts["cache_write_tokens"] -= written_12h

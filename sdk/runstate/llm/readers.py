@@ -18,7 +18,9 @@ _LINE_END = rb"(?:\r\n|\n|\r(?!\n))"
 _EVENT_END = re.compile(_LINE_END + _LINE_END)  # with `{2}`, a search would not skip ahead to the next line break
 _JSON_MARK = re.compile(rb'\\.?|["{}]', re.DOTALL)
 _ARRAY_START = re.compile(rb"(?:\xef\xbb\xbf)?\s*\[")  # after an optional byte order mark
-_PRELUDE_BYTES, _CHECKSUM_BYTES, _LARGEST_FRAME_BYTES = 12, 4, 2**25
+_PRELUDE_BYTES = 12
+_CHECKSUM_BYTES = 4
+_LARGEST_FRAME_BYTES = 2**25
 _HEADER_VALUE_BYTES = {0: 0, 1: 0, 2: 1, 3: 2, 4: 4, 5: 8, 8: 8, 9: 16}  # by type; the others start with their length
 
 
@@ -130,7 +132,8 @@ class _ArraySplitter:
     def split(self, body: bytearray) -> list[bytes]:
         """Return the objects that have ended since the last call. `body` is all that has arrived."""
         elements = []
-        start, self._at = self._at, len(body)
+        start = self._at
+        self._at = len(body)
         for found in _JSON_MARK.finditer(body, start):
             mark = found[0]
             if mark == b"\\":  # the escaped character has not arrived
@@ -162,7 +165,8 @@ class _StreamReader(BodyReader):
     def _pass(self, raw: bytes, event: dict[str, Any]) -> bytes:
         self._has_events |= bool(event)
         role = self._stream.add(self._observed(event)) if event else "pass"
-        earlier, self._waiting = self._waiting, raw if role == "wait" else b""
+        earlier = self._waiting
+        self._waiting = raw if role == "wait" else b""
         return earlier if role == "wait" or (role == "usage" and self._hide_usage) else earlier + raw
 
 
@@ -220,7 +224,8 @@ class FrameReader(_StreamReader):
 def _event_of(frame: bytes) -> dict[str, Any]:
     """Return a frame as an event with a `type`. A frame of InvokeModel wraps an event of the model's own format."""
     end = _PRELUDE_BYTES + int.from_bytes(frame[4:8], "big")
-    headers, payload = _frame_headers(frame[_PRELUDE_BYTES:end]), object_at(parse(frame[end:-_CHECKSUM_BYTES]))
+    headers = _frame_headers(frame[_PRELUDE_BYTES:end])
+    payload = object_at(parse(frame[end:-_CHECKSUM_BYTES]))
     if headers.get(":message-type") in ("exception", "error"):
         return {"type": "error", "error": {"type": headers.get(":exception-type") or headers.get(":error-code")}}
     if headers.get(":event-type") != "chunk":
@@ -231,12 +236,15 @@ def _event_of(frame: bytes) -> dict[str, Any]:
 
 
 def _frame_headers(block: bytes) -> dict[str, str]:
-    headers, at = {}, 0
+    headers = {}
+    at = 0
     while at < len(block) and (type_at := at + 1 + block[at]) < len(block):
-        name, at = block[at + 1 : type_at], type_at + 1
+        name = block[at + 1 : type_at]
+        at = type_at + 1
         size = _HEADER_VALUE_BYTES.get(block[type_at])
         if size is None:
-            size, at = int.from_bytes(block[at : at + 2], "big"), at + 2
+            size = int.from_bytes(block[at : at + 2], "big")
+            at = at + 2
         headers[name.decode("latin-1")] = block[at : at + size].decode("latin-1")
         at += size
     return headers

@@ -280,7 +280,8 @@ class Agents:
 
     async def release_idle(self) -> None:
         """Release the leases of agents without recent tool calls or hook activity. Runs until it is cancelled."""
-        idle_seconds, time = self._settings.idle_seconds, asyncio.get_running_loop().time
+        idle_seconds = self._settings.idle_seconds
+        time = asyncio.get_running_loop().time
         while True:
             await asyncio.sleep(min(idle_seconds / 10, 10.0))
             for agent in list(self._agents.values()):

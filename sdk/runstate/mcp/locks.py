@@ -120,7 +120,8 @@ async def _acquire(
     agent: Agent, run: ScopeHandle, key: str, targets: Targets, acquired: dict[str, Held], wait_seconds: float
 ) -> None:
     """Add one target to `acquired`, where a cancelled caller still finds it. Run this on the private loop."""
-    request, seconds = claim_target(agent.space, run.id, key), agent.settings.lease_seconds
+    request = claim_target(agent.space, run.id, key)
+    seconds = agent.settings.lease_seconds
     granted = await acquire(
         agent.space, request, lease_seconds=seconds, wait=wait_seconds > 0, timeout_ms=wait_seconds * 1000
     )

@@ -21,7 +21,8 @@ PAGE_MESSAGES = 20
 
 
 async def send(agent: Agent, runs: Runs, to: str, text: str) -> Result:
-    to, message = check_name(to, "to"), {"from": agent.name, "text": check_text(text, "text")}
+    to = check_name(to, "to")
+    message = {"from": agent.name, "text": check_text(text, "text")}
     sent = await runs.work.mailbox_by_id(await agent.queue_id(QUEUE_PREFIX + to, max_attempts=ATTEMPTS)).send(message)
     return {"id": sent["messageId"], "from": agent.name, "to": to}
 
@@ -57,7 +58,8 @@ async def inbox(agent: Agent, runs: Runs, ack: Sequence[str], wait_seconds: floa
 
 
 def _hold(received: LeasedMessage) -> HeldDelivery:
-    message_id, payload = received.message["id"], received.message["payload"]
+    message_id = received.message["id"]
+    payload = received.message["payload"]
     fields = payload if isinstance(payload, dict) else {"text": payload}
     view = {"id": message_id} | {name: value for name, value in fields.items() if name != "id"}
     return HeldDelivery.of("message", message_id, view, received)

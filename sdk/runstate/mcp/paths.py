@@ -74,11 +74,13 @@ class Resolver:
     def _key(self, path: Path) -> str:
         worktree = _worktree(path)
         if worktree is None:
-            repository, inside = socket.gethostname(), path.as_posix()
+            repository = socket.gethostname()
+            inside = path.as_posix()
         else:
             if worktree not in self._repositories:
                 self._repositories[worktree] = repository_name(worktree)
-            repository, inside = self._repositories[worktree], "/".join(path.relative_to(worktree).parts)
+            repository = self._repositories[worktree]
+            inside = "/".join(path.relative_to(worktree).parts)
         return unicodedata.normalize("NFC", f"{FILE}{repository}//{inside}")
 
 
@@ -153,7 +155,8 @@ def _identify(repository: Path, seen: frozenset[str] = frozenset()) -> str:
     if remotes and git_directory not in seen:
         url = _git(repository, "remote", "get-url", "--", "origin" if "origin" in remotes else remotes[0])
         if parts := _REMOTE.fullmatch(url):  # without the scheme, port and credentials, which differ between clones
-            host, path = parts[1] or parts[3], parts[2] or parts[4]
+            host = parts[1] or parts[3]
+            path = parts[2] or parts[4]
             return f"{host}/{path.strip('/').removesuffix('.git')}".lower()
         origin = Path(git_directory).parent / (unquote(url[7:]) if url.startswith("file://") else url)
         if os.path.exists(origin / ".git") or os.path.exists(origin / "HEAD"):

@@ -31,13 +31,15 @@ class _HeldKey(Held):
 
 
 async def begin(agent: Agent, runs: Runs, key: str, wait_seconds: float) -> Result:
-    key, deadline = check_name(key, "key"), asyncio.get_running_loop().time() + wait_seconds
+    key = check_name(key, "key")
+    deadline = asyncio.get_running_loop().time() + wait_seconds
     async with agent.acquiring("once", [key]):
         return await _begin(agent, runs.work, key, deadline)
 
 
 async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> Result:
-    space, time = agent.space.pin(), asyncio.get_running_loop().time
+    space = agent.space.pin()
+    time = asyncio.get_running_loop().time
     target = {"scopeId": run.id, "key": PREFIX + key}
     yours = {"state": "yours", "hint": "Do the work, then call once_finish with this key."}
 

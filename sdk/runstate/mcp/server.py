@@ -238,7 +238,8 @@ def build(agents: Agents, settings: Settings) -> MCPServer[None]:
 
 async def serve(settings: Settings) -> None:
     """Serve until standard input is closed or a signal arrives, then release everything."""
-    agents, stop = Agents(settings), asyncio.Event()
+    agents = Agents(settings)
+    stop = asyncio.Event()
     for name in ("SIGTERM", "SIGINT", "SIGHUP"):
         with suppress(NotImplementedError, AttributeError):  # Windows
             asyncio.get_running_loop().add_signal_handler(getattr(signal, name), stop.set)

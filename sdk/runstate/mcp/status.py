@@ -76,7 +76,8 @@ async def status(agent: Agent, runs: Runs, cursor: str) -> Result:
 
 
 def _describe(held: Mapping[str, Any]) -> Result:
-    kind, name = held["kind"], held["name"]
+    kind = held["kind"]
+    name = held["name"]
     if kind == "claim":
         return {"kind": "lock", **describe_key(name)}
     if kind == "task":

@@ -178,7 +178,8 @@ class Ticket:
 
     def end_response(self, outcome: Outcome) -> None:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""
-        self.outcome, self._is_whole = outcome, True
+        self.outcome = outcome
+        self._is_whole = True
         if outcome is UNKNOWN and not self._is_labelled:
             charge = "their reservation" if self._stopped_at() is None else "an estimate"
             message = f"a response of model {self.demand.model!r} reported no usage; such calls are charged {charge}"

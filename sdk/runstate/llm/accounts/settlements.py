@@ -67,7 +67,9 @@ class Terms:
 
     def _rate_limited(self, outcome: Outcome, seconds: float) -> Fields:
         """Keep the units taken if the provider may have fewer left than the quotas say. A refund would keep it so."""
-        refunded, quotas, inputs = self._billed(Usage(), None), self._of("allowances"), self.tokens[0]
+        refunded = self._billed(Usage(), None)
+        quotas = self._of("allowances")
+        inputs = self.tokens[0]
         if outcome.input_limit is None:
             oversized = any(units(limit.option, inputs, 0) > self.taken[limit.name] for limit in quotas)
         else:
@@ -93,7 +95,8 @@ class Terms:
             message = f"{name!r} in a call of model {model!r} has no known price; such charges are estimates"
             remedy = remedy_for(name, model)
             self.warn_once(("unpriced", name), f"{message}. {remedy}." if remedy else message)
-        inputs, quotas = self.demand.counted_input(usage), []
+        inputs = self.demand.counted_input(usage)
+        quotas = []
         for limit in self._of("allowances"):
             least = self.taken[limit.name] if ran and not self.refund else 0
             quotas.append({"name": limit.name, "units": max(least, units(limit.option, inputs, usage.output_tokens))})

@@ -154,7 +154,8 @@ class _EventStream:
         exchange.ticket.idle_since = clock.monotonic()
 
     def __iter__(self) -> Iterator[Any]:
-        ticket, waiting = self._exchange.ticket, []
+        ticket = self._exchange.ticket
+        waiting = []
         ticket.idle_since = None
         try:
             for event in self._events:

@@ -59,7 +59,8 @@ class Forwarder:
     @asynccontextmanager
     async def serving(self, http: Any, transport: Any) -> AsyncIterator[dict[str, str]]:
         """Listen, and yield each provider's local URL. At the end, cancel and settle the calls in progress."""
-        self._http, self._transport = http, transport
+        self._http = http
+        self._transport = transport
         app = web.Application(client_max_size=BODY_BYTES)
         app.router.add_route("*", "/{path:.*}", self._handle)
         runner = web.AppRunner(

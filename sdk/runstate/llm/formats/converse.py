@@ -37,7 +37,8 @@ def _media(blocks: list[dict[str, Any]]) -> Iterator[Any]:
 
 
 def _variant(body: Json) -> dict[str, str]:
-    tier, speed = at(body, "serviceTier", "type"), at(body, "performanceConfig", "latency")
+    tier = at(body, "serviceTier", "type")
+    speed = at(body, "performanceConfig", "latency")
     return price_variant({"service_tier": tier, "speed": speed})
 
 
@@ -69,7 +70,8 @@ def _parts(block: Json) -> list[Json]:
 def read(response: Json) -> Outcome | None:
     """Read a response, or the metadata event of a stream."""
     reported = object_at(response, "usage")
-    read, written = count_at(reported, "cacheReadInputTokens"), count_at(reported, "cacheWriteInputTokens")
+    read = count_at(reported, "cacheReadInputTokens")
+    written = count_at(reported, "cacheWriteInputTokens")
     long = sum(
         count_at(each, "inputTokens") for each in objects_at(reported, "cacheDetails") if each.get("ttl") == "1h"
     )

@@ -47,7 +47,8 @@ def media_in(contents: Any) -> Iterator[Any]:
 def describe(body: Json) -> Shape:
     """Read a request."""
     body = _fields(body)
-    config, contents = _fields(body.get("generationConfig")), _each(body.get("contents"))
+    config = _fields(body.get("generationConfig"))
+    contents = _each(body.get("contents"))
     tools = [name for tool in _each(body.get("tools")) for name in tool]
     thoughts = any("thoughtSignature" in part for content in contents for part in _each(content.get("parts")))
     return Shape(
@@ -66,7 +67,8 @@ def describe(body: Json) -> Shape:
 def converse(body: Json) -> Conversation:
     """Read a request's conversation."""
     body = _fields(body)
-    config, tools = _fields(body.get("generationConfig")), _each(body.get("tools"))
+    config = _fields(body.get("generationConfig"))
+    tools = _each(body.get("tools"))
     functions = [text_at(each, "name") for tool in tools for each in _each(tool.get("functionDeclarations"))]
     return conversation(
         body,
@@ -101,7 +103,8 @@ def read(response: Json) -> Outcome | None:
     model = text_at(response, "modelVersion").removeprefix("models/")
     tier = text_at(reported, "serviceTier") or text_at(reported, "trafficType").removeprefix("ON_DEMAND_")
     given = _by_medium(reported, "promptTokensDetails", "promptTokenDetails", "toolUsePromptTokensDetails")
-    cached, made = _by_medium(reported, "cacheTokensDetails"), _by_medium(reported, "candidatesTokensDetails")
+    cached = _by_medium(reported, "cacheTokensDetails")
+    made = _by_medium(reported, "candidatesTokensDetails")
     continuations = (text_at(candidate, "continuationToken") for candidate in objects_at(response, "candidates"))
     return Outcome(
         Usage(

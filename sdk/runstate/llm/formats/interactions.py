@@ -15,7 +15,8 @@ from runstate.llm.usage import Outcome, Usage
 
 # The caller runs these tools, or they cost only their tokens.
 _NO_FEE = ("function", "code_execution", "url_context", "computer_use", "file_search", "mcp_server", "tool_search")
-_SEARCH, _SEARCH_CALL = "google_search", "google_search_call"
+_SEARCH = "google_search"
+_SEARCH_CALL = "google_search_call"
 _STORED_CONTEXT = ("cached_content", "continuation_token", "agent", "environment")
 _RUNNING = ("queued", "in_progress")
 _ROLES = {"user_input": "user", "model_output": "model"}
@@ -38,7 +39,8 @@ def _has_unknown_fee(tool: str) -> bool:
 
 def describe(body: Json) -> Shape:
     """Read a request. An agent chooses its own models and tools."""
-    blocks, tools = list(_blocks(body.get("input"))), objects_at(body, "tools")
+    blocks = list(_blocks(body.get("input")))
+    tools = objects_at(body, "tools")
     kinds = [text_at(tool, "type") for tool in tools]
     unreported = [kind for kind in kinds if _has_unknown_fee(kind)]
     if any(isinstance(types := tool.get("search_types"), list) and "enterprise_web_search" in types for tool in tools):
@@ -96,7 +98,8 @@ def read(response: Json) -> Outcome | None:
     grounding = [each for each in objects_at(reported, "grounding_tool_count") if count_at(each, "count")]
     queries = sum(count_at(each, "count") for each in grounding if each.get("type") == _SEARCH) or _queries(response)
     tools = filter(_has_unknown_fee, (text_at(each, "type") for each in grounding))
-    given, cached = _by_medium(reported, "input", "tool_use"), _by_medium(reported, "cached")
+    given = _by_medium(reported, "input", "tool_use")
+    cached = _by_medium(reported, "cached")
     return Outcome(
         Usage(
             input_tokens=inputs,

@@ -67,7 +67,8 @@ def _message(message: Json) -> tuple[str, list[Json]]:
 
 def read(response: Json) -> Outcome | None:
     """Read a response. Its counts cover the iterations of the model that answered, and no others."""
-    reported, model = object_at(response, "usage"), text_at(response, "model") or None
+    reported = object_at(response, "usage")
+    model = text_at(response, "model") or None
     iterations = objects_at(reported, "iterations")
     used = [
         text_at(block, "name") for block in objects_at(response, "content") if block.get("type") == "server_tool_use"
@@ -76,7 +77,8 @@ def read(response: Json) -> Outcome | None:
     parts = []
     fallback = next((text_at(each, "model") for each in iterations if each.get("type") == "fallback_message"), "")
     for each in iterations:
-        kind, own = text_at(each, "type"), text_at(each, "model")
+        kind = text_at(each, "type")
+        own = text_at(each, "model")
         if kind == "fallback_message" or (kind == "message" and (not fallback or own in ("", fallback))):
             continue
         parts.append(_tokens(each))
@@ -95,7 +97,8 @@ def read(response: Json) -> Outcome | None:
 
 
 def _tokens(usage: Json) -> Usage:
-    read, written = count_at(usage, "cache_read_input_tokens"), count_at(usage, "cache_creation_input_tokens")
+    read = count_at(usage, "cache_read_input_tokens")
+    written = count_at(usage, "cache_creation_input_tokens")
     return Usage(
         input_tokens=count_at(usage, "input_tokens") + read + written,
         output_tokens=count_at(usage, "output_tokens"),

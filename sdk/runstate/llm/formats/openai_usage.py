@@ -30,7 +30,8 @@ def read_usage(usage: Json, **fields: Any) -> Usage:
     inputs = count_at(usage, f"{sent}_tokens")
     # Some compatible servers count reasoning tokens only in the total.
     outputs = max(count_at(usage, f"{received}_tokens"), count_at(usage, "total_tokens") - inputs)
-    given, made = object_at(usage, f"{sent}_tokens_details"), object_at(usage, f"{received}_tokens_details")
+    given = object_at(usage, f"{sent}_tokens_details")
+    made = object_at(usage, f"{received}_tokens_details")
     aliases = ("cached_tokens", "num_cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens")
     read = min(inputs, max(count_at(given, "cached_tokens"), *(count_at(usage, name) for name in aliases)))
     writes = count_at(given, "cache_write_tokens"), count_at(given, "cache_creation_tokens")
@@ -55,8 +56,10 @@ def read_usage(usage: Json, **fields: Any) -> Usage:
 def read_outcome(response: Json, **fields: Any) -> Outcome | None:
     """Return the outcome of a response, or None if it does not report what it used."""
     reported = object_at(response, "usage")
-    model, variant = text_at(response, "model") or None, price_variant(response, reported)
-    usage, cost = read_usage(reported, model=model, variant=variant, **fields), reported_cost(reported)
+    model = text_at(response, "model") or None
+    variant = price_variant(response, reported)
+    usage = read_usage(reported, model=model, variant=variant, **fields)
+    cost = reported_cost(reported)
     if usage.input_tokens or usage.output_tokens or cost:
         return Outcome(usage, cost)
     return Outcome(usage) if _ran_no_model(response) and not (usage.total().counts() or usage.unpriced) else None

@@ -164,7 +164,8 @@ def _read_chat(summary: Summary, event: Json) -> None:
             summary.add_text(at(part, "text") or part, number)
         for call in listed(message.get("tool_calls")) + listed(message.get("function_call")):
             called = object_at(call, "function") or object_at(call, "custom") or object_at(call)
-            position, arguments = (number, count_at(call, "index")), called.get("arguments") or called.get("input")
+            position = (number, count_at(call, "index"))
+            arguments = called.get("arguments") or called.get("input")
             begun = _ToolCall(text_at(called, "name"), arguments, text_at(call, "id"), choice=number)
             summary.add_call(position, begun, may_repeat=is_streamed)
             summary.add_arguments(position, arguments)
@@ -173,7 +174,8 @@ def _read_chat(summary: Summary, event: Json) -> None:
 def _read_responses(summary: Summary, event: Json) -> None:
     if event.get("object") == "response.compaction":  # its output repeats earlier messages, such as the user's
         return
-    kind, position = text_at(event, "type"), count_at(event, "output_index")
+    kind = text_at(event, "type")
+    position = count_at(event, "output_index")
     if output := objects_at(event, "output") or objects_at(event, "response", "output"):
         summary.clear()  # the last event of a stream repeats everything
         _add_blocks(summary, output)
@@ -206,7 +208,8 @@ def _read_gemini(summary: Summary, event: Json) -> None:
 
 
 def _read_interactions(summary: Summary, event: Json) -> None:
-    position, delta = count_at(event, "index"), object_at(event, "delta")
+    position = count_at(event, "index")
+    delta = object_at(event, "delta")
     _add_blocks(summary, event.get("steps") or event.get("outputs") or event.get("step"), position)
     if delta.get("type") == "text":
         summary.add_text(delta.get("text"))

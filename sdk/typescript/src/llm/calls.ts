@@ -36,7 +36,8 @@ export interface MeteredCall {
 
 /** Calls `fn`, and settles the call with its last report. */
 export async function runMetered<T>(fn: (call: MeteredCall) => T, ticket: Ticket): Promise<Awaited<T>> {
-  let [outcome, running] = [UNKNOWN, true];
+  let outcome = UNKNOWN;
+  let running = true;
   const report = (method: string, reported: Outcome): void => {
     if (!running) throw new ConfigError(`${method}: the call was already charged; report before the function returns`);
     outcome = reported;

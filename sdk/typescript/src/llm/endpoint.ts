@@ -254,7 +254,8 @@ function sendRequest(
     signal: signal ?? undefined,
   };
   return new Promise((resolve, reject) => {
-    let [isConnected, tunnel] = [false, undefined as http.ClientRequest | undefined];
+    let isConnected = false;
+    let tunnel: http.ClientRequest | undefined;
     const giveUp = (error: NodeJS.ErrnoException): void => {
       const code = `${error.code ?? error.name}${proxy ? ` through the proxy ${proxy.url}` : ''}`;
       reject(new TypeError('fetch failed', { cause: isConnected ? error : new NotConnected(code) }));

@@ -37,7 +37,8 @@ export class Estimator {
 
   /** Returns the tokens to take from the quotas. */
   expected(demand: Demand, refund: boolean): TokenEstimate {
-    const [recent, limit] = [Math.max(...this.#outputs), demand.outputLimit];
+    const recent = Math.max(...this.#outputs);
+    const limit = demand.outputLimit;
     const output = refund ? Math.min(limit ?? recent, recent) : (limit ?? recent);
     return { inputTokens: countedInput(demand, this.#input(demand)), outputTokens: demand.choices * output };
   }
@@ -55,7 +56,8 @@ export class Estimator {
    * The output is at least typical, because reasoning can be hidden, and some providers finish the answer.
    */
   stopped(demand: Demand, { reported, outputTokens }: PartialUsage): Usage {
-    const [typical, most] = [this.typical(demand), demand.choices * (demand.outputLimit ?? Infinity)];
+    const typical = this.typical(demand);
+    const most = demand.choices * (demand.outputLimit ?? Infinity);
     const output = Math.min(Math.max(outputTokens, typical.counts.output_tokens), most);
     const known = reported?.counts.input_tokens ? reported : typical;
     return {
@@ -84,7 +86,8 @@ export class Estimator {
 
   /** Returns the expected input, with the shares that recent calls read from the cache and wrote to it. */
   #input(demand: Demand): Counts {
-    const [tokens, recent] = [demand.inputTokens + this.#hidden(demand), this.#recentInputs(demand)];
+    const tokens = demand.inputTokens + this.#hidden(demand);
+    const recent = this.#recentInputs(demand);
     const total = (name: keyof Counts): number => sum(recent.map((counts) => counts[name] ?? 0));
     const share = (name: keyof Counts): number =>
       Math.floor((tokens * total(name)) / Math.max(1, total('input_tokens')));

@@ -102,7 +102,8 @@ export class Prices {
 
   /** Throws `ConfigError` if the model has no price. */
   async quote(demand: Demand): Promise<Quote> {
-    const [catalog, provider] = [await openCatalog(), this.#provider];
+    const catalog = await openCatalog();
+    const provider = this.#provider;
     const find: Find = (billed, requested = billed) => this.#find(catalog, demand, billed, requested);
     const requested = find(demand.model);
     if (requested === undefined && provider !== undefined && catalog?.hasProvider(provider) === false) {
@@ -136,7 +137,8 @@ export class Prices {
     requested: string,
   ): [Itemize | undefined, boolean] {
     const listed = (model: string): Listing | undefined => catalog?.find(demand, model, this.#provider, this.#name);
-    const [entries, renamed] = [this.#own.get('')!, undated(billed) !== undated(requested)];
+    const entries = this.#own.get('')!;
+    const renamed = undated(billed) !== undated(requested);
     const own = findEntry(entries, ...entryNames(billed, requested))?.(() => listed(billed));
     if (own === undefined) {
       const listing = listed(billed);
@@ -299,10 +301,12 @@ function parse(prices: ModelPrices, what: string): Entry {
 }
 
 function parseRates(prices: ModelPrices, what: string): Itemize {
-  const [input, output] = [parseAmount(prices.input, `${what}.input`), parseAmount(prices.output, `${what}.output`)];
+  const input = parseAmount(prices.input, `${what}.input`);
+  const output = parseAmount(prices.output, `${what}.output`);
   const optional = (name: (typeof RATES)[number], otherwise: bigint): bigint =>
     prices[name] === undefined ? otherwise : parseAmount(prices[name], `${what}.${name}`);
-  const [cacheRead, cacheWrite] = [optional('cacheRead', input), optional('cacheWrite', input)];
+  const cacheRead = optional('cacheRead', input);
+  const cacheWrite = optional('cacheWrite', input);
   const cacheWrite1h = optional('cacheWrite1h', cacheWrite);
   const cacheWrite12h = optional('cacheWrite12h', rateOf12hWrite(input));
   return ({ counts, variant }) => {

@@ -9,7 +9,9 @@ import type { Api, Outcome, PartialUsage } from './usage.js';
 const EVENT_END = /(?:\r\n|\n|\r(?!\n)){2}/;
 const BYTE_ORDER_MARK = /^\xef\xbb\xbf/;
 const JSON_MARK = /\\.?|["{}]/gs;
-const [PRELUDE_BYTES, CHECKSUM_BYTES, LARGEST_FRAME_BYTES] = [12, 4, 2 ** 25];
+const PRELUDE_BYTES = 12;
+const CHECKSUM_BYTES = 4;
+const LARGEST_FRAME_BYTES = 2 ** 25;
 /** By type. The others start with their length. */
 const HEADER_VALUE_BYTES: Record<number, number> = { 0: 0, 1: 0, 2: 1, 3: 2, 4: 4, 5: 8, 8: 8, 9: 16 };
 
@@ -125,7 +127,8 @@ class ArraySplitter {
   split(text: string): string[] {
     this.#first ??= text.trimStart()[0];
     if (this.#first !== '[' || text === '') return [];
-    const [elements, skipped] = [[] as string[], Number(this.#escaped)];
+    const elements: string[] = [];
+    const skipped = Number(this.#escaped);
     let start = 0;
     this.#escaped = false;
     for (const { 0: mark, index } of text.slice(skipped).matchAll(JSON_MARK)) {
@@ -170,7 +173,8 @@ abstract class StreamReader extends Reader {
 
   protected pass(raw: string, event: Json = {}): string {
     this.#hasEvents ||= isSet(event);
-    const [earlier, role] = [this.#waiting, isSet(event) ? this.stream.add(this.observed(event)) : 'pass'];
+    const earlier = this.#waiting;
+    const role = isSet(event) ? this.stream.add(this.observed(event)) : 'pass';
     this.#waiting = role === 'wait' ? raw : '';
     return role === 'wait' || (role === 'usage' && this.#hideUsage) ? earlier : earlier + raw;
   }
@@ -179,7 +183,8 @@ abstract class StreamReader extends Reader {
 /** Reads server-sent events. */
 export class EventReader extends StreamReader {
   feed(chunk: Uint8Array): Uint8Array {
-    let [passed, searched] = ['', Math.max(0, this.buffer.length - 3)];
+    let passed = '';
+    let searched = Math.max(0, this.buffer.length - 3);
     this.buffer += Buffer.from(chunk).toString('latin1');
     for (let end; (end = EVENT_END.exec(this.buffer.slice(searched))); searched = 0) {
       passed += this.#readEvent(this.take(searched + end.index + end[0].length));
@@ -248,7 +253,8 @@ function eventOf(frame: Buffer): Json {
 function frameHeaders(block: Buffer): Map<string, string> {
   const headers = new Map<string, string>();
   for (let at = 0, typeAt; at < block.length && (typeAt = at + 1 + block[at]!) < block.length;) {
-    const [name, fixed] = [block.toString('latin1', at + 1, typeAt), HEADER_VALUE_BYTES[block[typeAt]!]];
+    const name = block.toString('latin1', at + 1, typeAt);
+    const fixed = HEADER_VALUE_BYTES[block[typeAt]!];
     const start = typeAt + (fixed === undefined ? 3 : 1);
     at = start + (fixed ?? 256 * (block[typeAt + 1] ?? 0) + (block[typeAt + 2] ?? 0));
     headers.set(name, block.toString('latin1', start, at));

@@ -41,7 +41,8 @@ export function wasNotSent(ending: unknown): boolean {
 /** Returns a response whose message the clients of this API can read. */
 export function refuse(error: errors.RunstateError, api: Api | undefined): Response {
   const { name, code, status, requestId, retryAfter, details, outcomeUnknown } = error;
-  const [message, httpStatus] = [`runstate: ${error.message}`, error instanceof errors.BudgetExceededError ? 402 : 400];
+  const message = `runstate: ${error.message}`;
+  const httpStatus = error instanceof errors.BudgetExceededError ? 402 : 400;
   const codes = api === 'gemini' || api === 'interactions' ? { code: httpStatus, status: code } : { code };
   const body = {
     type: 'error',

@@ -104,8 +104,11 @@ class RecordedCall:
         blocking: bool,
     ) -> None:
         self._call = DurableCall(routine, blocking=blocking)
-        self._http, self._api, self._request = http, identity.api, request
-        self._body, self._prepare = body, prepare
+        self._http = http
+        self._api = identity.api
+        self._request = request
+        self._body = body
+        self._prepare = prepare
         path = request.url.path
         self._streams = bool(body.get("stream")) or ":stream" in path or path.endswith("-stream")
         self._model = text_at(body, "model")
@@ -144,7 +147,8 @@ class RecordedCall:
         return await self._call.guard(self._replay_or_send())
 
     async def _replay_or_send(self) -> Any:
-        call, match = self._call, self._match
+        call = self._call
+        match = self._match
         tracing.note_model_call(is_replayed=match.record is not None)
         await self._prepare_match()
         if match.record is None:
@@ -387,9 +391,11 @@ class RecordedCall:
 
     async def _record(self, response: Any, error: BaseException | None = None, failed: bool = True) -> Exception | None:
         """Record a response, an error or both. Return what replaces an error that quotes a credential."""
-        replacement, failed = None, failed or error is not None
+        replacement = None
+        failed = failed or error is not None
         self._end_text(failed=failed)
-        call, body = self._call, {**self._match.body, **self._fields}
+        call = self._call
+        body = {**self._match.body, **self._fields}
         if response is not None:
             content = self._content.decode("latin-1")
             if not response.is_success:  # a reply could contain a placeholder key as an ordinary word
@@ -410,7 +416,8 @@ class RecordedCall:
             self._note_failed(body)
         else:
             self._note_response(body)
-        ticket, call.execution.unanswered = None if self._exchange is None else self._exchange.ticket, False
+        ticket = None if self._exchange is None else self._exchange.ticket
+        call.execution.unanswered = False
         record = await call.append(
             "model",
             body,

@@ -105,7 +105,8 @@ export class Ticket {
 
   /** The model and, after the settlement, the tokens and the cost, as fields of a history's record. */
   get summary(): Omit<Fields, 'kind'> {
-    const [{ demand, quote, reserved }, settled] = [this.#terms, this.#settled];
+    const { demand, quote, reserved } = this.#terms;
+    const settled = this.#settled;
     const { inputTokens, outputTokens, estimated, budgets } = settled ?? {};
     const cost = settled && quote && (budgets?.[0]?.amount ?? formatAmount(reserved.amount));
     return { name: demand.model, inputTokens, outputTokens, estimated, cost };
@@ -140,7 +141,8 @@ export class Ticket {
 
   /** Keeps the units taken if the provider may have fewer left than the quotas say. A refund would keep it so. */
   #rateLimited({ cooldownSeconds, inputLimit, tokensLeft = new Map() }: RateLimited): Settlement {
-    const [{ resources, expected }, refunded] = [this.#terms, billed(this.#terms, this.#taken, REJECTED)];
+    const { resources, expected } = this.#terms;
+    const refunded = billed(this.#terms, this.#taken, REJECTED);
     const exceeds = (tokens: TokenEstimate): boolean =>
       resources.quotas.some((quota, index) => unitsOf(quota, tokens) > this.#taken[index]!);
     const oversized =

@@ -181,11 +181,20 @@ class Exchange {
       return embedInStep(routine, identity, secrets, isSigned(this.#headers, this.#url), () => this.run());
     }
     const send: ModelRequest['send'] = (signal, recorder, changes) => {
-      [this.#signal, this.#recorder, this.init] = [signal, recorder, { ...this.init, ...changes, signal }];
-      if (changes) [this.#headers, this.#content, this.#body] = [changes.headers, changes.body, undefined];
+      this.#signal = signal;
+      this.#recorder = recorder;
+      this.init = { ...this.init, ...changes, signal };
+      if (changes) {
+        this.#headers = changes.headers;
+        this.#content = changes.body;
+        this.#body = undefined;
+      }
       return this.run();
     };
-    const [url, path, headers, signal] = [this.#url, this.#path, this.#headers, this.#signal];
+    const url = this.#url;
+    const path = this.#path;
+    const headers = this.#headers;
+    const signal = this.#signal;
     return new RecordedCall(routine, { api, url, path, headers, secrets, content, body, identity, signal, send }).run();
   }
 

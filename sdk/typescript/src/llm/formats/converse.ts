@@ -9,7 +9,8 @@ const KNOWN = anyOf(/(input|output|total)Tokens|cache(Read|Write)InputToken(s|Co
 
 function describe(body: Json): Shape {
   const blocks = objectsAt(body, 'messages').flatMap((message) => objectsAt(message, 'content'));
-  const [extra, tools] = [objectAt(body, 'additionalModelRequestFields'), objectsAt(body, 'toolConfig', 'tools')];
+  const extra = objectAt(body, 'additionalModelRequestFields');
+  const tools = objectsAt(body, 'toolConfig', 'tools');
   const hosted = tools.filter((tool) => 'systemTool' in tool).map((tool) => textAt(tool, 'systemTool', 'name'));
   return {
     outputLimit: Math.max(countAt(body, 'inferenceConfig', 'maxTokens'), countAt(extra, 'max_tokens')) || undefined,
@@ -60,7 +61,8 @@ function saidIn(block: Json): Json[] {
 /** Reads a response, or the metadata event of a stream. */
 function read(response: Json): Billed | undefined {
   const reported = objectAt(response, 'usage');
-  const [cached, written] = [countAt(reported, 'cacheReadInputTokens'), countAt(reported, 'cacheWriteInputTokens')];
+  const cached = countAt(reported, 'cacheReadInputTokens');
+  const written = countAt(reported, 'cacheWriteInputTokens');
   const long = objectsAt(reported, 'cacheDetails').filter(({ ttl }) => ttl === '1h');
   const counts = {
     input_tokens: countAt(reported, 'inputTokens') + cached + written,

@@ -58,7 +58,8 @@ export function mediaIn(contents: unknown): unknown[] {
 
 function describe(request: Json): Shape {
   const body = fieldsOf(request);
-  const [config, tools] = [fieldsOf(body.generationConfig), eachOf(body.tools).flatMap(Object.keys)];
+  const config = fieldsOf(body.generationConfig);
+  const tools = eachOf(body.tools).flatMap(Object.keys);
   const thoughts = partsIn(body.contents).some((part) => 'thoughtSignature' in part);
   return {
     outputLimit: countAt(config, 'maxOutputTokens') || undefined,
@@ -75,7 +76,8 @@ function describe(request: Json): Shape {
 
 function converse(request: Json): Conversation {
   const body = fieldsOf(request);
-  const [config, tools] = [fieldsOf(body.generationConfig), eachOf(body.tools)];
+  const config = fieldsOf(body.generationConfig);
+  const tools = eachOf(body.tools);
   const functions = tools.flatMap((tool) => eachOf(tool.functionDeclarations)).map((each) => textAt(each, 'name'));
   return conversation(body, {
     messages: listed(body.contents),
@@ -131,7 +133,8 @@ function read(response: Json): Billed | undefined {
     const given = tokensIn('promptTokensDetails', 'promptTokenDetails', 'toolUsePromptTokensDetails');
     setMedium(counts, medium, given, tokensIn('cacheTokensDetails'), tokensIn('candidatesTokensDetails'));
   }
-  const [variant, unpriced] = [priceVariant({ service_tier: tier }), unknownQuantities(reported, KNOWN)];
+  const variant = priceVariant({ service_tier: tier });
+  const unpriced = unknownQuantities(reported, KNOWN);
   const continuations = objectsAt(response, 'candidates').map((each) => textAt(each, 'continuationToken'));
   const reference = continuations.find(Boolean);
   return { kind: 'billed', usage: { counts, model: model || undefined, variant, unpriced, reference } };

@@ -29,7 +29,8 @@ const NO_FEE = [
   'mcp_server',
   'tool_search',
 ];
-const [SEARCH, SEARCH_CALL] = ['google_search', 'google_search_call'];
+const SEARCH = 'google_search';
+const SEARCH_CALL = 'google_search_call';
 const STORED_CONTEXT = ['cached_content', 'continuation_token', 'agent', 'environment'];
 const RUNNING = ['queued', 'in_progress'];
 const ROLES = new Map([
@@ -60,7 +61,8 @@ function hasUnknownFee(tool: string): boolean {
 
 /** An agent chooses its own models and tools. */
 function describe(body: Json): Shape {
-  const [blocks, tools] = [blocksIn(body.input), objectsAt(body, 'tools')];
+  const blocks = blocksIn(body.input);
+  const tools = objectsAt(body, 'tools');
   const kinds = tools.map((tool) => textAt(tool, 'type'));
   const unreported = kinds.filter(hasUnknownFee);
   if (tools.flatMap((tool) => tool.search_types).includes('enterprise_web_search'))
@@ -158,7 +160,8 @@ class Events extends Stream {
       this.fail(isSet(event.error) ? event.error : event);
     } else if (type.startsWith('step.')) {
       this.generating = true;
-      const [delta, running] = [objectAt(event, 'delta'), objectAt(event, 'metadata', 'total_usage')];
+      const delta = objectAt(event, 'delta');
+      const running = objectAt(event, 'metadata', 'total_usage');
       this.count(delta.text, delta.arguments, at(delta, 'content', 'text'));
       this.#addSearch(objectAt(event, 'step'), delta);
       if (isSet(running)) this.response.usage = running;

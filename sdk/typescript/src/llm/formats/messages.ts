@@ -77,7 +77,8 @@ function read(response: Json): Billed | undefined {
     'model',
   );
   for (const each of iterations) {
-    const [kind, own] = [textAt(each, 'type'), textAt(each, 'model')];
+    const kind = textAt(each, 'type');
+    const own = textAt(each, 'model');
     if (kind === 'fallback_message' || (kind === 'message' && (!fallback || ['', fallback].includes(own)))) continue;
     parts.push({ counts: tokensOf(each), model: own || undefined });
     // A model that declined, for example, is not always billed.
@@ -95,7 +96,8 @@ function read(response: Json): Billed | undefined {
 }
 
 function tokensOf(usage: Json): Counts {
-  const [cached, written] = [countAt(usage, 'cache_read_input_tokens'), countAt(usage, 'cache_creation_input_tokens')];
+  const cached = countAt(usage, 'cache_read_input_tokens');
+  const written = countAt(usage, 'cache_creation_input_tokens');
   return {
     input_tokens: countAt(usage, 'input_tokens') + cached + written,
     output_tokens: countAt(usage, 'output_tokens'),
@@ -110,7 +112,9 @@ class Events extends Stream {
 
   override add(event: Json): Role {
     if (this.done) return 'pass';
-    const [{ type }, block, delta] = [event, objectAt(event, 'content_block'), objectAt(event, 'delta')];
+    const { type } = event;
+    const block = objectAt(event, 'content_block');
+    const delta = objectAt(event, 'delta');
     if (type === 'message_start') this.response = objectAt(event, 'message');
     else if (type === 'content_block_delta') this.count(delta.text, delta.thinking, delta.partial_json);
     else if (block.type === 'server_tool_use') this.response.content = [...objectsAt(this.response, 'content'), block];

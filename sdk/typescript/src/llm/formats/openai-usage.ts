@@ -27,7 +27,8 @@ export function readUsage(usage: Json): Required<Pick<Usage, 'counts' | 'unprice
   const inputs = countAt(usage, `${sent}_tokens`);
   // Some compatible servers count reasoning tokens only in the total.
   const outputs = Math.max(countAt(usage, `${received}_tokens`), countAt(usage, 'total_tokens') - inputs);
-  const [given, made] = [usage[`${sent}_tokens_details`], usage[`${received}_tokens_details`]];
+  const given = usage[`${sent}_tokens_details`];
+  const made = usage[`${received}_tokens_details`];
   const reads = [countAt(given, 'cached_tokens'), ...CACHE_READS.map((name) => countAt(usage, name))];
   const writes = [countAt(given, 'cache_write_tokens'), countAt(given, 'cache_creation_tokens')];
   const read = Math.min(inputs, Math.max(...reads));
@@ -51,7 +52,8 @@ export function readUsage(usage: Json): Required<Pick<Usage, 'counts' | 'unprice
 /** Returns the outcome of a response, or `undefined` if it does not report what it used. */
 export function readOutcome(response: Json, extras: Extras = {}): Billed | undefined {
   const reported = objectAt(response, 'usage');
-  const [{ counts, unpriced }, cost] = [readUsage(reported), reportedCost(reported)];
+  const { counts, unpriced } = readUsage(reported);
+  const cost = reportedCost(reported);
   const usage = {
     counts: { ...counts, ...extras.counts },
     model: textAt(response, 'model') || undefined,

@@ -86,7 +86,8 @@ function retryDelay(error: unknown): number | undefined {
 
 /** Returns the seconds that a response asks its client to wait. */
 export function retryAfter(headers: Headers): number | undefined {
-  const [ms, text] = [headers.get('retry-after-ms'), headers.get('retry-after')];
+  const ms = headers.get('retry-after-ms');
+  const text = headers.get('retry-after');
   return [Number(ms || NaN) / 1000, Number(text || NaN), Date.parse(text ?? '') / 1000 - now(headers)].find(
     Number.isFinite,
   );

@@ -111,7 +111,8 @@ class Events extends Stream {
 
   override add(event: Json): Role {
     if (this.done) return 'pass';
-    const [type, response] = [textAt(event, 'type'), objectAt(event, 'response')];
+    const type = textAt(event, 'type');
+    const response = objectAt(event, 'response');
     if (isSet(response)) this.response = response;
     if (type !== 'response.audio.delta') this.count(event.delta);
     if (LAST_EVENTS.includes(type)) this.accept();

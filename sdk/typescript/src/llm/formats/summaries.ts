@@ -166,7 +166,8 @@ function readChat(summary: Summary, event: Json): void {
     }
     for (const call of [...listed(message.tool_calls), ...listed(message.function_call)]) {
       const called = objectAt(firstSet(at(call, 'function'), at(call, 'custom'), call));
-      const [position, given] = [`${number} ${countAt(call, 'index')}`, firstSet(called.arguments, called.input)];
+      const position = `${number} ${countAt(call, 'index')}`;
+      const given = firstSet(called.arguments, called.input);
       summary.addCall(
         position,
         { name: textAt(called, 'name'), given, id: textAt(call, 'id'), choice: number },
@@ -179,7 +180,8 @@ function readChat(summary: Summary, event: Json): void {
 
 function readResponses(summary: Summary, event: Json): void {
   if (event.object === 'response.compaction') return; // its output repeats earlier messages, such as the user's
-  const [kind, position] = [textAt(event, 'type'), countAt(event, 'output_index')];
+  const kind = textAt(event, 'type');
+  const position = countAt(event, 'output_index');
   const output = firstSet(objectsAt(event, 'output'), objectsAt(event, 'response', 'output'));
   if (output) {
     summary.clear(); // the last event of a stream repeats everything
@@ -212,7 +214,8 @@ function readGemini(summary: Summary, event: Json): void {
 }
 
 function readInteractions(summary: Summary, event: Json): void {
-  const [position, delta] = [countAt(event, 'index'), objectAt(event, 'delta')];
+  const position = countAt(event, 'index');
+  const delta = objectAt(event, 'delta');
   addBlocks(summary, firstSet(event.steps, event.outputs, event.step), position);
   if (delta.type === 'text') summary.addText(delta.text);
   summary.addArguments(position, delta.arguments);

@@ -124,7 +124,8 @@ export class RecordedCall implements Recorder, OpenStream {
 
   /** Returns the recorded response, or else sends the request. An abort is recorded, so a replay ignores the signal. */
   async run(): Promise<Response> {
-    const [routine, { record, guessed, note, restart }] = [this.#routine, this.#match];
+    const routine = this.#routine;
+    const { record, guessed, note, restart } = this.#match;
     const { execution } = routine;
     traceModelCall({ isReplayed: record !== undefined });
     if (guessed && !execution.hasGuessed) {
@@ -218,7 +219,8 @@ export class RecordedCall implements Recorder, OpenStream {
   }
 
   async #send(): Promise<Response> {
-    const [{ execution }, request] = [this.#routine, this.#request];
+    const { execution } = this.#routine;
+    const request = this.#request;
     const controller = new LinkedController([execution.job.signal]);
     const region = regions.getStore()!;
     // If an interrupt may have caused the abort, the call finishes, because the next attempt would pay for it again.
@@ -252,7 +254,8 @@ export class RecordedCall implements Recorder, OpenStream {
 
   /** Sends the request. Sends it once more if Claude rejects the thinking that an earlier attempt received. */
   async #respond(signal: AbortSignal): Promise<Response> {
-    const [{ execution }, request] = [this.#routine, this.#request];
+    const { execution } = this.#routine;
+    const request = this.#request;
     const send = (changes?: Changes): Promise<Response> => {
       this.#waitingSince = now();
       return outsideHistory(() => request.send(signal, this, changes));
@@ -269,13 +272,14 @@ export class RecordedCall implements Recorder, OpenStream {
           'step, and put edits behind `jobVersion()`.',
       );
     }
-    [execution.hasDroppedThinking, this.#ticket] = [true, undefined];
+    execution.hasDroppedThinking = true;
+    this.#ticket = undefined;
     return send(changes);
   }
 
   /** Passes a stream on up to the event that finishes the reply, and the rest once it is recorded. */
   #readAhead(response: Response, reader: Reader, abort: (reason: unknown) => void, release: () => void): Response {
-    const { execution, responses } = this.#routine;
+    const { responses } = this.#routine;
     const region = regions.getStore()!;
     let recorded: Body = {};
     let reading: Promise<void>;
@@ -447,7 +451,8 @@ export function withoutStaleThinking(
   rejection: string,
 ): Changes | undefined {
   if (!rejection.includes(STALE_THINKING) || isSigned(request.headers, request.url)) return undefined;
-  const [body, headers] = [parse(request.content) as Json, new Headers(request.headers)];
+  const body = parse(request.content) as Json;
+  const headers = new Headers(request.headers);
   const thinking: Json = { type: 'adaptive', ...objectAt(body, 'thinking') };
   if ((thinking.type !== 'adaptive' && thinking.type !== 'enabled') || 'block_binding' in thinking) return undefined;
   thinking.block_binding = { prefix_mismatch_behavior: 'drop_block' };
