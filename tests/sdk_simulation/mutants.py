@@ -169,7 +169,7 @@ MUTANTS = {
     ),
     # Two visitors who sent one prompt shared a job.
     "input-as-key": Mutant(
-        "queues/job_keys.py",
+        "queues/sending.py",
         "(send_id or secrets.token_hex(16))[:SUFFIX_CHARACTERS]",
         "0",
         "customers",

@@ -1,7 +1,7 @@
 """Job queues. One definition serves both producers and workers.
 
 One key in one run is one job with one result, however many producers send it. A queue derives the key from the input,
-and an agent from the send (`job_keys`). Keys, queue names and payloads use the same format as other runstate clients,
+and an agent from the send (`sending`). Keys, queue names and payloads use the same format as other runstate clients,
 so producers and workers can use different SDKs.
 
 Example:
@@ -40,7 +40,7 @@ from runstate.durable.state.routines import ROUTINE, ExecutionSettings, JobWait,
 from runstate.errors import ConfigError, RunstateError, StoppedError, TaskFailedError
 from runstate.limits.calls.wrapper import check_function
 from runstate.limits.requirements import JobRequirements
-from runstate.queues import job_keys, schedules
+from runstate.queues import schedules, sending
 from runstate.queues.failures import HOOKS_RUN
 from runstate.queues.gather.gather import GatherCall
 from runstate.queues.gather.gather_group import Group
@@ -61,7 +61,7 @@ from runstate.queues.jobs.job import (
     sender_fields,
 )
 from runstate.queues.jobs.question_rows import list_questions
-from runstate.queues.jobs.waiting_jobs import WaitingJob, list_waiting
+from runstate.queues.jobs.listings import WaitingJob, list_waiting
 from runstate.queues.jobs.within import Within
 from runstate.queues.options import JobOptions
 from runstate.queues.retries import RetryPolicy, delay_fields
@@ -495,7 +495,7 @@ class Queue(Generic[I, R]):
         seconds = parse_timeout(timeout)
         tasks = [await self._member(index, input) | order for index, input in enumerate(given)]
         if not self.settings.shares_equal_inputs:
-            tasks = job_keys.number_equal_tasks(tasks)
+            tasks = sending.number_equal_tasks(tasks)
         has_callbacks = accept is not None or bool(progress)
         tally = Tally(len(given), need, progress, aligned=return_exceptions)
         need = "all" if need is OMITTED else need
@@ -569,7 +569,7 @@ class Queue(Generic[I, R]):
         accepts_losses = (job := JOB.get()) is not None and job.origin.may_send_lossy_inputs
         data, whole = self.codecs.input.forms(input, accepts_losses=accepts_losses)
         if key is not None:
-            identity = {"taskKey": job_keys.named_key(self.name, key), "inputHash": hash_args([data])}
+            identity = {"taskKey": sending.named_key(self.name, key), "inputHash": hash_args([data])}
         else:
             identity = {"taskKey": self.settings.options.key_of(self.name, input, whole)}
         return identity | self._keyed_by(is_named=key is not None), data
@@ -642,7 +642,7 @@ class Queue(Generic[I, R]):
     ) -> JobSending[list[str]]:
         """The result is the job's ID, the queue's ID, and the job's key if that is not the key of `task`."""
         key = task["taskKey"]
-        choice = None if "inputHash" in task or self.settings.shares_equal_inputs else job_keys.KeyChoice(run, key)
+        choice = None if "inputHash" in task or self.settings.shares_equal_inputs else sending.KeyChoice(run, key)
 
         async def send(run: Run, step_id: str) -> list[str]:
             await stored_values.write_prepared(task["input"])

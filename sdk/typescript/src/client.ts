@@ -26,7 +26,7 @@ import { checkFunction } from './limits/calls/wrapper.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './limits/capacity.js';
 import { once, type OnceFunction, type OnceOptions } from './limits/once/decorator.js';
 import { setup, type SetupOptions } from './limits/setup.js';
-import { asUseBlock } from './queues/job-keys.js';
+import { asUseBlock } from './queues/sending.js';
 import type { Question } from './queues/jobs/job.js';
 import type { QuestionsOptions } from './queues/jobs/question-rows.js';
 import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb } from './queues/queue.js';

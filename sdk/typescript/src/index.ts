@@ -86,7 +86,7 @@ export type { JobStatus, WaitsFor } from './queues/jobs/job-status.js';
 export type { JobStep, StepToUndo } from './queues/jobs/job-steps.js';
 export type { AnswerOptions, QuestionsOptions } from './queues/jobs/question-rows.js';
 export { sse, SSE_HEADERS, type SseOptions } from './queues/jobs/sse.js';
-export type { AnswerWaitOptions, WaitingJob, WaitingOptions } from './queues/jobs/waiting-jobs.js';
+export type { AnswerWaitOptions, WaitingJob, WaitingOptions } from './queues/jobs/listings.js';
 export type { AgentOptions, HookOptions, Queue, QueueOptions, SendOptions } from './queues/queue.js';
 export type { Backoff, ErrorClass } from './queues/retries.js';
 export type { ScheduleOptions } from './queues/schedules.js';

@@ -6,13 +6,13 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
-from runstate.queues.jobs import waiting_jobs
+from runstate.queues.jobs import listings
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving
 
 
 def test_lists_and_answers_the_sub_agents_of_a_lead(client, name, monkeypatch):
-    monkeypatch.setattr(waiting_jobs, "PAGE_SIZE", 2)
+    monkeypatch.setattr(listings, "PAGE_SIZE", 2)
 
     def analyse(company: str) -> tuple[str, bool]:
         client.emit("question", {"publish": company})

@@ -2,7 +2,7 @@
  * Job queues. One definition serves both producers and workers.
  *
  * One key in one run is one job with one result, however many producers send it. A queue derives the key from the input,
- * and an agent from the send (`job-keys`). Keys and payloads have the same format as in the Python SDK, so producers and
+ * and an agent from the send (`sending`). Keys and payloads have the same format as in the Python SDK, so producers and
  * workers can use different languages.
  */
 
@@ -38,7 +38,7 @@ import { parseChoice, type StreamContent } from '../streams/choices.js';
 import { type Failure, HOOKS_RUN } from './failures.js';
 import { gather, type GatherOptions } from './gather/gather.js';
 import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
-import { checkSendKey, KeyChoice, type Submitted } from './job-keys.js';
+import { checkSendKey, KeyChoice, type Submitted } from './sending.js';
 import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } from './jobs/failed-jobs.js';
 import {
   type Address,
@@ -50,7 +50,7 @@ import {
   type TaskFailedError,
 } from './jobs/job.js';
 import { listQuestions, type QuestionsOptions } from './jobs/question-rows.js';
-import { listWaiting, type WaitingJob, type WaitingOptions } from './jobs/waiting-jobs.js';
+import { listWaiting, type WaitingJob, type WaitingOptions } from './jobs/listings.js';
 import { type RunOf, Within } from './jobs/within.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { type RetryOptions, RetryPolicy } from './retries.js';

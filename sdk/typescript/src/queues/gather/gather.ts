@@ -25,7 +25,7 @@ import { evaluating, isLate, watchingOwnTimer } from '../../durable/other-jobs/j
 import { failingJob, type JobWait } from '../../durable/state/routines.js';
 import { ConfigError, TimeoutError } from '../../errors.js';
 import { currentRun, type Run } from '../../runs/run.js';
-import { numberEqualRequests } from '../job-keys.js';
+import { numberEqualRequests } from '../sending.js';
 import { type Address, taskFailed, TaskFailedError } from '../jobs/job.js';
 import { checkPriority, type JobRequest, type JobSettings } from '../options.js';
 import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather-group.js';
