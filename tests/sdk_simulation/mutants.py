@@ -141,7 +141,7 @@ MUTANTS = {
     ),
     # The text of a guardrail's sub-agent reached the page.
     "hidden-sub-agent": Mutant(
-        "queues/jobs/job.py",
+        "queues/sending.py",
         "if UNSTREAMED.get():",
         "if False:",
         "agent(step(call(agent(model(), streams=True)), is_hidden=True), streams=True)",

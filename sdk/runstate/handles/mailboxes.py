@@ -40,8 +40,7 @@ from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, Bloc
 from runstate.handles.mailbox_settings import MailboxStatus, queue_settings
 from runstate.handles.tasks import BlockingTaskTicket, TaskRequirements, TaskTicket
 from runstate.queues.worker.consumer import Consumer
-from runstate.queues.worker.django import call_and_close
-from runstate.queues.worker.handlers import await_handler, call_handler
+from runstate.queues.worker.handlers import await_handler, call_and_close, call_handler
 
 WAIT_MS = 20_000  # default duration of a consumer's long poll
 SHUTDOWN_SECONDS = 30.0

@@ -6,33 +6,30 @@ import difflib
 import inspect
 import math
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
+from runstate._core.identity.definitions import define
 from runstate._core.resources.declarations import check_attempts, lease_seconds, parse_ttl_ms
 from runstate._core.resources.lookup import Key
 from runstate._core.runtime.reporting import report_once
-from runstate._core.runtime.shutdown import Event, forward_event, handle_shutdown_signals
-from runstate._core.runtime.signals import Flag
+from runstate._core.runtime.shutdown import Event, handle_shutdown_signals
 from runstate._core.runtime.threads import run_coroutine
 from runstate._core.runtime.worker_loop import share_loop
-from runstate._core.values import payloads
 from runstate._core.work.verdicts import parse_delay
 from runstate.config import parse_outage_grace
 from runstate.config.units import Duration, check_count, parse_duration
 from runstate.durable.state.routines import ExecutionSettings
 from runstate.errors import ConfigError
+from runstate.limits.calls.wrapper import check_function
 from runstate.limits.requirements import JobRequirements, Resource
-from runstate.queues.hook_queues import define_hook
-from runstate.queues.options import JobOptions
-from runstate.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
-from runstate.queues.redefinitions import ServedQueue
-from runstate.queues.retries import Backoff, ErrorTypes, RetryPolicy
-from runstate.queues.worker.executor import install_executor
+from runstate.queues.failures import hook_handler
+from runstate.queues.options import Backoff, ErrorTypes, JobOptions, RetryPolicy
+from runstate.queues.queue import AsyncQueue, BlockingQueue, HookOf, OpenQueue, Queue, Settings, with_handler
 from runstate.queues.worker.replay_check import DeployCheck, ReplayReport
-from runstate.queues.worker.worker import serve
+from runstate.queues.worker.worker import Worker, choose_queues, install_executor
 from runstate.runs import patches
 from runstate.runs.run import Verbs
 from runstate.streams.choices import StreamContent, parse_choice
@@ -43,6 +40,9 @@ R = TypeVar("R")
 REPLAY_SECONDS = 30
 AGENT_CONCURRENCY = 10
 KEPT_AFTER_TTL_MS = 15 * 60_000  # for which the cluster keeps a job whose TTL has passed
+HOOK_SUFFIX = ".on_failure"  # the cluster derives the same name
+# The cluster sends a hook's jobs, deletes them soon after their success, and no caller has their IDs.
+NOT_FOR_HOOKS = ("key", "label", "ttl", "partition", "per_partition", "keep_history", "stream")
 
 
 class _AgentOptions(TypedDict, Generic[I], total=False):
@@ -208,7 +208,7 @@ class QueueVerbs(Verbs):
             _durable_settings(options, retries),
             fail_at_cap is not False,
             grace_seconds,
-            partial(define_hook, self.agent),
+            partial(_define_hook, self.agent),
         )
         patches.install()
         queue = OpenQueue(self._run, name, settings)
@@ -313,13 +313,9 @@ class QueueVerbs(Verbs):
             ConfigError: There is no queue to serve, or one of `queues` has no handler.
             RunstateError: A queue cannot be served, for example because of an `AuthError` or a `ConflictError`.
         """
-        stop = Flag()
-        with handle_shutdown_signals(stop, replace=True) if handle_signals else nullcontext():
-            run_coroutine(
-                self._serve(
-                    concurrency, queues, stop, signal, shutdown_timeout, reuse_threads, check_replay, own_loop=True
-                )
-            )
+        worker = Worker(self._run.space, concurrency, shutdown_timeout, reuse_threads, check_replay)
+        with handle_shutdown_signals(worker.stop, replace=True) if handle_signals else nullcontext():
+            run_coroutine(worker.serve(queues, signal, own_loop=True))
 
     async def aserve(
         self,
@@ -337,31 +333,9 @@ class QueueVerbs(Verbs):
         Cancel it once to finish the current jobs and stop, as Ctrl-C does under `asyncio.run`. Cancel it again to
         return them to the queue immediately.
         """
-        stop = Flag()
-        with handle_shutdown_signals(stop, replace=False) if handle_signals else nullcontext(), share_loop():
-            await self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads, check_replay)
-
-    async def _serve(
-        self,
-        concurrency: int | None,
-        queues: Iterable[Queue[Any, Any]] | None,
-        stop: Flag,
-        signal: Event | None,
-        shutdown_timeout: Duration | None,
-        reuse_threads: bool,
-        check_replay: bool,
-        *,
-        own_loop: bool = False,
-    ) -> None:
-        chosen = await self._choose("serve", queues)
-        for queue in chosen:
-            queue.run.current().raise_if_stopped()
-        if own_loop:
-            install_executor(chosen, concurrency)
-        with ExitStack() as stack:
-            served = [stack.enter_context(ServedQueue(queue, follows=queues is None)) for queue in chosen]
-            async with forward_event(signal, stop):
-                await serve(served, concurrency, stop, shutdown_timeout, reuse_threads, check_replay)
+        worker = Worker(self._run.space, concurrency, shutdown_timeout, reuse_threads, check_replay)
+        with handle_shutdown_signals(worker.stop, replace=False) if handle_signals else nullcontext(), share_loop():
+            await worker.serve(queues, signal, own_loop=False)
 
     def check_replay(
         self, *, queues: Iterable[Queue[Any, Any]] | None = None, concurrency: int = 20, progress: bool = True
@@ -399,28 +373,13 @@ class QueueVerbs(Verbs):
         self, queues: Iterable[Queue[Any, Any]] | None, concurrency: int, *, progress: bool, own_loop: bool
     ) -> ReplayReport:
         check_count(concurrency, "concurrency")
-        chosen = [queue for queue in await self._choose("check_replay", queues) if queue.settings.durable is not None]
+        candidates = await choose_queues(self._run.space, "check_replay", queues)
+        chosen = [queue for queue in candidates if queue.settings.durable is not None]
         if not chosen:
             raise ConfigError("check_replay: no queue has durable=True or is an agent; import the handler's module")
         if own_loop:
             install_executor(chosen, concurrency)
         return await DeployCheck(chosen, progress=progress).run(concurrency)
-
-    async def _choose(self, verb: str, queues: Iterable[Queue[Any, Any]] | None) -> list[Queue[Any, Any]]:
-        """Return the queues whose handlers will run. Raises ConfigError."""
-        chosen = list(self._run.space.session.served.values() if queues is None else queues)
-        hooks = (queue.hook for queue in chosen if isinstance(queue, Queue) and queue.hook is not None)
-        chosen += [hook for hook in hooks if hook not in chosen]
-        if not chosen:
-            raise ConfigError(f'{verb}: no queue has a handler; define one with @runstate.queue("name")')
-        for queue in chosen:
-            if not isinstance(queue, Queue) or queue.handler is None:
-                raise ConfigError(
-                    f"{verb}: {queue!r:.80} has no handler; queues= takes functions decorated with @runstate.queue"
-                )
-            queue.codecs.check()
-            await payloads.acheck_store(queue.run.space.session.config.payload_store)
-        return chosen
 
 
 def _with_defaults(given: _Options[Any]) -> _Options[Any]:
@@ -484,3 +443,36 @@ def _durable_settings(options: _Options[Any], retries: RetryPolicy) -> Execution
         stream=choice,
         thread_pools=thread_pools,
     )
+
+
+def _define_hook(agent: Callable[..., Queue[Any, Any]], hook_of: HookOf, options: Mapping[str, Any]) -> Queue[Any, Any]:
+    """Return the queue that runs a function as the hook of another, and register it for `serve`. Raises ConfigError."""
+    queue = hook_of.queue
+    check_function(hook_of.function, "on_failure")
+    if not isinstance(hook_of.undo, bool | None):
+        raise ConfigError(f"undo: must be True or False, not {hook_of.undo!r:.80}")
+    if refused := [name for name in NOT_FOR_HOOKS if name in options]:
+        raise ConfigError(f"on_failure: {refused[0]}= does not apply to a hook; omit it")
+    if (problem := _hook_obstacle(queue, hook_of.function, undo=hook_of.undo)) is not None:
+        raise ConfigError(f"on_failure: queue {queue.name!r} {problem}")
+    unhandled = agent(queue.name + HOOK_SUFFIX, **options)
+    unhandled.hook_of = hook_of
+    return with_handler(unhandled, hook_handler(hook_of.function, queue.codecs.input, undo=bool(hook_of.undo)))
+
+
+def _hook_obstacle(queue: Queue[Any, Any], function: Callable[..., Any], *, undo: bool | None) -> str | None:
+    if queue.hook_of is not None:
+        return "is a hook itself. A hook that fails starts no other, so alert on its failed jobs instead"
+    if queue.handler is None:
+        return "has no handler. Define the hook on the queue that the worker defines"
+    if undo and queue.settings.durable is None:
+        return "has no steps to undo. Define it with `runstate.agent`, or omit undo="
+    if undo is None and queue.settings.durable is not None:
+        return (
+            "is durable, so a retry replays the steps that the hook may have undone. Pass undo=True if the hook "
+            "releases or reverses anything that the job has done, and undo=False otherwise"
+        )
+    earlier = None if queue.hook is None else queue.hook.hook_of
+    if earlier is not None and define(earlier.function).name != define(function).name:  # a notebook repeats a cell
+        return f"already has the hook {define(earlier.function).name}. A queue has one, so call both functions from it"
+    return None

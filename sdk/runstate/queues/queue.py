@@ -1,7 +1,7 @@
 """Job queues. One definition serves both producers and workers.
 
 One key in one run is one job with one result, however many producers send it. A queue derives the key from the input,
-and an agent from the send (`sending`). Keys, queue names and payloads use the same format as other runstate clients,
+and an agent from the send. Keys, queue names and payloads use the same format as other runstate clients,
 so producers and workers can use different SDKs.
 
 Example:
@@ -15,17 +15,17 @@ Example:
 from __future__ import annotations
 
 import functools
-import secrets
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
+from runstate._core.identity.definitions import define
 from runstate._core.identity.keys import check_name, hash_args
 from runstate._core.resources.declarations import declare
 from runstate._core.resources.lookup import OMITTED, Key, Omitted
-from runstate._core.runtime import tracing, worker_loop
+from runstate._core.runtime import worker_loop
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.threads import bind_to_caller, in_a_loop, is_async, run_coroutine
@@ -33,47 +33,28 @@ from runstate._core.transport.encoding import drop_none
 from runstate._core.values import payloads
 from runstate._core.values.codec import input_codec, result_codec
 from runstate._core.work.job_context import JOB, job_in, raise_if_attempt_ended
-from runstate._core.work.verdicts import parse_delay
-from runstate.config.units import Duration, check_count
-from runstate.durable.engine import stored_values
+from runstate.config.units import Duration
 from runstate.durable.state.routines import ROUTINE, ExecutionSettings, JobWait, failing_job
-from runstate.errors import ConfigError, RunstateError, StoppedError, TaskFailedError
+from runstate.errors import ConfigError, RunstateError, TaskFailedError
 from runstate.limits.calls.wrapper import check_function
 from runstate.limits.requirements import JobRequirements
-from runstate.queues import schedules, sending
+from runstate.queues import schedules
 from runstate.queues.failures import HOOKS_RUN
-from runstate.queues.gather.gather import GatherCall
+from runstate.queues.gather.gather import GatherCall, GatherStep, Need, Progress, Tally, list_inputs
 from runstate.queues.gather.gather_group import Group
-from runstate.queues.gather.gather_step import GatherStep
-from runstate.queues.gather.tally import Need, Progress, Tally
-from runstate.queues.handler_origins import HandlerOrigin
-from runstate.queues.jobs import failed_jobs
-from runstate.queues.jobs.job import (
-    Address,
-    Job,
-    JobCodecs,
-    Locate,
-    Question,
-    ajob_error,
-    asking_job,
-    parse_timeout,
-    question_of,
-    sender_fields,
-)
+from runstate.queues.jobs import listings
+from runstate.queues.jobs.job import Job, JobCodecs, Question, ajob_error, asking_job, parse_timeout, question_of
+from runstate.queues.jobs.listings import WaitingJob
 from runstate.queues.jobs.question_rows import list_questions
-from runstate.queues.jobs.listings import WaitingJob, list_waiting
 from runstate.queues.jobs.within import Within
-from runstate.queues.options import JobOptions
-from runstate.queues.retries import RetryPolicy, delay_fields
-from runstate.runs.implicit_steps import JobSending
+from runstate.queues.options import JobOptions, RetryPolicy
+from runstate.queues.sending import Address, Locate, Submission, named_key, number_equal_tasks, order_fields
 from runstate.runs.owners import check_run
 from runstate.runs.run import Run, Verbs
 
 I = TypeVar("I")  # noqa: E741  the input of a job
 R = TypeVar("R")
 H = TypeVar("H", bound=Callable[..., Any])
-
-PRIORITY_MAX = 1_000_000
 
 ON_DEFINITION: set[Callable[[Queue[Any, Any]], None]] = set()  # of this process's running workers
 
@@ -152,7 +133,7 @@ class Queue(Generic[I, R]):
         self.handler = handler
         self.hook: Queue[Any, Any] | None = None
         self.hook_of: HookOf | None = None
-        self.origin: HandlerOrigin | None = None  # until a worker that serves it has stopped
+        self.origin: _HandlerOrigin | None = None  # until a worker that serves it has stopped
         self.codecs = JobCodecs() if handler is None else JobCodecs(input_codec(handler), result_codec(handler))
         if handler is not None:
             functools.update_wrapper(self, handler, updated=())
@@ -202,23 +183,23 @@ class Queue(Generic[I, R]):
             TimeoutError: The queue stayed full.
             StoppedError: The run has ended.
         """
-        order = _parse_order(priority, delay)
+        order = order_fields(priority, delay)
         task = self._durable_task(input, key) or self.task(input, key)
         with (run := self._sender()).monitor():
-            failed = set[str]()
-            job_id, queue_id, *_ = self._sending(run, task, order, failed).send()
-        return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
+            submission = self._submission(run, task, order)
+            job_id, queue_id, *_ = submission.as_step().send()
+        return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in submission.failed)
 
     async def asend(
         self, input: I, *, key: Key | None = None, priority: int = 0, delay: Duration | None = None
     ) -> Job[R]:
         """Async version of `send`."""
-        order = _parse_order(priority, delay)
+        order = order_fields(priority, delay)
         task = self._durable_task(input, key) or await self._atask(input, key)
         with (run := self._sender()).monitor():
-            failed = set[str]()
-            job_id, queue_id, *_ = await self._sending(run, task, order, failed).asend()
-        return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
+            submission = self._submission(run, task, order)
+            job_id, queue_id, *_ = await submission.as_step().asend()
+        return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in submission.failed)
 
     @overload
     def on_failure(self, hook: H, *, undo: bool | None = None, **options: Any) -> H: ...
@@ -341,11 +322,11 @@ class Queue(Generic[I, R]):
         Args:
             limit: The maximum number of jobs. By default, all are returned.
         """
-        return run_sync(list_waiting(self.run.space, self._locator(), self.codecs, limit))
+        return run_sync(listings.list_waiting(self.run.space, self._locator(), self.codecs, limit))
 
     async def awaiting(self, *, limit: int | None = None) -> list[WaitingJob[R]]:
         """Async version of `waiting`."""
-        return await run_async(list_waiting(self.run.space, self._locator(), self.codecs, limit))
+        return await run_async(listings.list_waiting(self.run.space, self._locator(), self.codecs, limit))
 
     def questions(self, *, limit: int | None = None) -> list[Question]:
         """Return the open questions of this queue's jobs in the run and its child runs, oldest job first.
@@ -374,7 +355,7 @@ class Queue(Generic[I, R]):
 
     async def afailed(self, *, tag: str | None = None) -> list[TaskFailedError]:
         """Async version of `failed`."""
-        tasks = await run_async(failed_jobs.list_failed(self.run.space, self._locator(), tag))
+        tasks = await run_async(listings.list_failed(self.run.space, self._locator(), tag))
         errors = [await ajob_error(self.run.space, self.codecs, task) for task in tasks]
         return [error for error in errors if isinstance(error, TaskFailedError)]
 
@@ -388,11 +369,11 @@ class Queue(Generic[I, R]):
             tag: As for `failed`.
             skip_sub_agents: `False` retries those jobs too. `True` leaves out every job that another job has sent.
         """
-        return run_sync(failed_jobs.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
+        return run_sync(listings.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
 
     async def aretry_failed(self, *, tag: str | None = None, skip_sub_agents: bool | None = None) -> int:
         """Async version of `retry_failed`."""
-        return await run_async(failed_jobs.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
+        return await run_async(listings.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
 
     @overload
     def gather(
@@ -454,7 +435,7 @@ class Queue(Generic[I, R]):
         """
         worker_loop.warn_if_blocking("`gather`", "`await queue.agather(inputs)`")
         call = self.agather(
-            self._listed(inputs),
+            list_inputs(inputs),
             need=need,
             accept=bind_to_caller(accept),
             timeout=timeout,
@@ -488,14 +469,14 @@ class Queue(Generic[I, R]):
         priority: int = 0,
     ) -> list[Any]:
         """Async version of `gather`."""
-        given = self._listed(inputs)
+        given = list_inputs(inputs)
         if not given:
             return []
-        order = drop_none(priority=_parse_order(priority, None)[0] or None)
+        order = order_fields(priority, None)
         seconds = parse_timeout(timeout)
         tasks = [await self._member(index, input) | order for index, input in enumerate(given)]
         if not self.settings.shares_equal_inputs:
-            tasks = sending.number_equal_tasks(tasks)
+            tasks = number_equal_tasks(tasks)
         has_callbacks = accept is not None or bool(progress)
         tally = Tally(len(given), need, progress, aligned=return_exceptions)
         need = "all" if need is OMITTED else need
@@ -503,7 +484,7 @@ class Queue(Generic[I, R]):
         name = None if name is None else check_name(name, "name")
 
         def prepare(run: Run, default_name: str | None, wait: JobWait | None) -> GatherCall:
-            locate = functools.partial(self._destination, run)
+            locate = functools.partial(self.address, run)
             incremental = need != "all" or has_callbacks
             group = Group(
                 run.space,
@@ -537,17 +518,21 @@ class Queue(Generic[I, R]):
     def _store(self) -> str | None:
         return self.run.space.session.config.payload_store
 
-    def _listed(self, inputs: Iterable[I]) -> list[I]:
-        kind = type(inputs)
-        if isinstance(inputs, (str, bytes, bytearray)):
-            parts = "characters. Pass `[text]` for one job, or `text.splitlines()` for one per line"
-        elif isinstance(inputs, Mapping):
-            parts = "keys. Pass `[mapping]` for one job, or its `keys()`, `values()` or `items()`"
-        elif hasattr(kind, "columns") and hasattr(kind, "shape"):
-            parts = 'columns. Pass its rows, such as `frame.to_dict("records")`'
-        else:
-            return list(inputs)
-        raise failing_job(f"gather: got one {kind.__name__}, and would send a job for each of its {parts}.")
+    def task(self, input: I, key: Key | None = None) -> dict[str, Any]:
+        """Return a job's key and input as request fields. A large input is written to the payload store."""
+        identity, data = self._encode(input, key)
+        return identity | self._fields(input, data, payloads.pack(self._store, data, "the input"))
+
+    async def _atask(self, input: I, key: Key | None = None) -> dict[str, Any]:
+        identity, data = self._encode(input, key)
+        return identity | self._fields(input, data, await payloads.apack(self._store, data, "the input"))
+
+    def _durable_task(self, input: I, key: Key | None = None) -> dict[str, Any] | None:
+        """Like `task`, if a durable job sends it. Its step writes a large input, so that a replay does not."""
+        if ROUTINE.get() is None:
+            return None
+        identity, data = self._encode(input, key)
+        return identity | self._fields(input, data, payloads.prepare(self._store, data, "the input"))
 
     async def _member(self, index: int, input: I) -> dict[str, Any]:
         """Like `task`, for one input of a `gather`. An error names that input."""
@@ -569,7 +554,7 @@ class Queue(Generic[I, R]):
         accepts_losses = (job := JOB.get()) is not None and job.origin.may_send_lossy_inputs
         data, whole = self.codecs.input.forms(input, accepts_losses=accepts_losses)
         if key is not None:
-            identity = {"taskKey": sending.named_key(self.name, key), "inputHash": hash_args([data])}
+            identity = {"taskKey": named_key(self.name, key), "inputHash": hash_args([data])}
         else:
             identity = {"taskKey": self.settings.options.key_of(self.name, input, whole)}
         return identity | self._keyed_by(is_named=key is not None), data
@@ -580,28 +565,18 @@ class Queue(Generic[I, R]):
             return {}
         return {"keyedBy": "CALLER" if is_named else keyed_by}
 
-    def task(self, input: I, key: Key | None = None) -> dict[str, Any]:
-        """Return a job's key and input as request fields. A large input is written to the payload store."""
-        identity, data = self._encode(input, key)
-        return identity | self._fields(input, data, payloads.pack(self._store, data, "the input"))
-
-    async def _atask(self, input: I, key: Key | None = None) -> dict[str, Any]:
-        identity, data = self._encode(input, key)
-        return identity | self._fields(input, data, await payloads.apack(self._store, data, "the input"))
-
-    def _durable_task(self, input: I, key: Key | None = None) -> dict[str, Any] | None:
-        """Like `task`, if a durable job sends it. Its step writes a large input, so that a replay does not."""
-        if ROUTINE.get() is None:
-            return None
-        identity, data = self._encode(input, key)
-        return identity | self._fields(input, data, payloads.prepare(self._store, data, "the input"))
-
     def _fields(self, input: I, data: Any, packed: Any) -> dict[str, Any]:
         return {"input": packed, **self.settings.options.fields_of(input, data, packed)}
 
     def _sender(self) -> Run:
         """Return the run of the jobs that the caller sends now."""
         return check_run(self.run.current(), f"queue {self.name!r}")
+
+    def _submission(self, run: Run, task: Mapping[str, Any], order: Mapping[str, int]) -> Submission:
+        address_in = functools.partial(self.address, may_have_ended=True)
+        ttl_ms = self.settings.options.ttl
+        shares = self.settings.shares_equal_inputs
+        return Submission(self.name, address_in, run, task, order, ttl_ms, shares_equal_inputs=shares)
 
     async def address(self, run: Run | None = None, *, may_have_ended: bool = False) -> Address:
         """Join the run and declare the queue. Runs on the private loop. `may_have_ended` applies to a run with a key.
@@ -623,79 +598,15 @@ class Queue(Generic[I, R]):
         has_delay = bool(queue.get("retryDelaySeconds"))
         return Address(info, queue["id"], {} if replaced else needs, has_delay, replaced, self.run.is_replaced)
 
+    def _locator(self) -> Locate:
+        run = self.run.current() if self.hook_of is None else Run(self.run.space, HOOKS_RUN)
+        return functools.partial(self.address, run, may_have_ended=True)
+
     async def _questions(self, locate: Locate, limit: int | None) -> list[Question]:
         address = await locate()
         space = self.run.space
         rows = await list_questions(space, limit, scopeId=address.run.id, mailboxId=address.mailbox_id)
         return [question_of(row, asking_job(space, row, self.codecs)) for row in rows]
-
-    def _locator(self) -> Locate:
-        run = self.run.current() if self.hook_of is None else Run(self.run.space, HOOKS_RUN)
-        return functools.partial(self.address, run, may_have_ended=True)
-
-    async def _destination(self, run: Run, *, may_have_ended: bool = False) -> Address:
-        """Like `address`, for sending jobs. Raises ConfigError if the cluster lacks a feature that they need."""
-        return await self.address(run, may_have_ended=may_have_ended)
-
-    def _sending(
-        self, run: Run, task: dict[str, Any], order: tuple[int, float], failed: set[str]
-    ) -> JobSending[list[str]]:
-        """The result is the job's ID, the queue's ID, and the job's key if that is not the key of `task`."""
-        key = task["taskKey"]
-        choice = None if "inputHash" in task or self.settings.shares_equal_inputs else sending.KeyChoice(run, key)
-
-        async def send(run: Run, step_id: str) -> list[str]:
-            await stored_values.write_prepared(task["input"])
-            address = await self._destination(run, may_have_ended=True)
-            submit = functools.partial(self._submit, run, address, task, *order, step_id)
-            job = await (submit(key) if choice is None else choice.submit(submit, address.run, step_id))
-            if job["state"] == "FAILED" and not job["created"]:
-                failed.add(job["taskId"])
-            return [job["taskId"], address.mailbox_id, *([] if job["taskKey"] == key else [job["taskKey"]])]
-
-        return JobSending(f"send:{self.name}", key, run, send, functools.partial(self._find, key))
-
-    async def _find(self, key: str, run: Run, recorded: list[str]) -> list[str]:
-        """Look up a job that an import has moved. If it is gone, only the history can have its result."""
-        key = recorded[2] if len(recorded) > 2 else key
-        address = await self.address(run, may_have_ended=True)
-        query = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "taskKey": key}
-        tasks = (await run.space.request("GET", "/tasks", query=query)).body["tasks"]
-        job_id = tasks[0]["id"] if tasks else f"tsk_not_imported_{recorded[0]}"
-        return [job_id, address.mailbox_id]
-
-    async def _submit(
-        self,
-        run: Run,
-        address: Address,
-        task: dict[str, Any],
-        priority: int,
-        delay_seconds: float,
-        step_id: str,
-        key: str,
-    ) -> dict[str, Any]:
-        """Send a job under a key, and return the response together with that `taskKey`."""
-        space = run.space
-        body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **address.fields_of(task), "taskKey": key}
-        if priority:
-            body["priority"] = priority
-        if delay_seconds:
-            body |= delay_fields(delay_seconds)
-        if (ttl_ms := self.settings.options.ttl) is not None:
-            body["ttlMs"] = ttl_ms
-        # A resent request may find that its job has ended, and the queue may have a TTL that this definition lacks.
-        if ttl_ms is not None or "keyedBy" in task or address.run.key is not None:
-            body["submissionId"] = step_id or secrets.token_hex(16)
-        try:
-            with tracing.send_span(self.name) as span:
-                submitted = (await space.request_with_backoff("POST", "/tasks", body | sender_fields(space))).body
-                if span is not None:
-                    span.set_attribute(tracing.JOB_ID, submitted["taskId"])
-        except StoppedError:
-            if address.run.key is not None:
-                run.raise_if_stopped()
-            raise
-        return {**submitted, "taskKey": key}
 
     async def _schedule(self, run: Run, fields: dict[str, Any], task: dict[str, Any] | None) -> None:
         if task is not None:
@@ -764,7 +675,7 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     created.hook_of = queue.hook_of
     served = queue.run.space.session.served
     if queue.hook_of is None:  # `define_hook` refuses a second hook
-        created.origin = HandlerOrigin.of(handler)
+        created.origin = _HandlerOrigin.of(handler)
         if (earlier := served.get((queue.run, queue.name))) is not None and earlier.origin is not None:
             earlier.origin.check_replacement(queue.name, created.origin)
     served[queue.run, queue.name] = created
@@ -773,6 +684,30 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     return created
 
 
-def _parse_order(priority: int, delay: Duration | None) -> tuple[int, float]:
-    seconds = 0.0 if delay is None else parse_delay(delay, "delay")
-    return check_count(priority, "priority", -PRIORITY_MAX, PRIORITY_MAX), seconds
+@dataclass(frozen=True)
+class _HandlerOrigin:
+    """Tells a handler that is defined again, as at a reload, from a second handler under the same queue's name.
+
+    `spec` is that of the handler's module at its definition. A reload gives the module a new spec.
+    """
+
+    handler: Callable[[Any], Any]
+    spec: object
+
+    @classmethod
+    def of(cls, handler: Callable[[Any], Any]) -> _HandlerOrigin:
+        module = sys.modules.get(getattr(handler, "__module__", ""))
+        return cls(handler, getattr(module, "__spec__", None))
+
+    def check_replacement(self, queue: str, later: _HandlerOrigin) -> None:
+        """Raise ConfigError if a later handler would take the jobs that were meant for this one."""
+        old = define(self.handler)
+        new = define(later.handler)
+        is_in_notebook = new.name.startswith("__main__.") and not new.directory
+        is_edit = old.code != new.code and not new.name.endswith("<lambda>")
+        is_version = old == new or is_edit or self.spec is not later.spec
+        if not (is_in_notebook or (is_version and (old.name, old.directory) == (new.name, new.directory))):
+            raise failing_job(
+                f"queue {queue!r} already has the handler {old.name}, whose jobs {new.name} would take. Give each "
+                "handler its own queue name."
+            )

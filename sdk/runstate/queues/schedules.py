@@ -11,7 +11,7 @@ from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
 from runstate.config.units import Duration, parse_duration
 from runstate.errors import ConfigError
-from runstate.queues.jobs.job import Locate
+from runstate.queues.sending import Locate
 
 
 def parse(name: str, cron: str | None, every: Duration | None, time_zone: str | tzinfo | None) -> dict[str, Any]:

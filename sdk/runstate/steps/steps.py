@@ -41,7 +41,7 @@ from runstate.errors import ConfigError, DivergedError, NonRetryableError, Valid
 from runstate.limits.calls.wrapper import check_function
 from runstate.limits.once import frameworks
 from runstate.limits.once.call_keys import KeyMaker
-from runstate.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
+from runstate.queues.options import DEFAULT_BACKOFF, Backoff, parse_backoff
 from runstate.runs.owners import check_job, refuse_wait, require_job, warn_if_unrecorded
 from runstate.streams.choices import UNSTREAMED
 

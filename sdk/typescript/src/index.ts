@@ -71,7 +71,6 @@ export type { UnitsOption } from './limits/requirements.js';
 export type { QueueDeclaration, SetupOptions } from './limits/setup.js';
 export type { Failure } from './queues/failures.js';
 export type { GatherOptions } from './queues/gather/gather.js';
-export type { FailedOptions, RetryFailedOptions } from './queues/jobs/failed-jobs.js';
 export {
   Job,
   type Question,
@@ -86,10 +85,17 @@ export type { JobStatus, WaitsFor } from './queues/jobs/job-status.js';
 export type { JobStep, StepToUndo } from './queues/jobs/job-steps.js';
 export type { AnswerOptions, QuestionsOptions } from './queues/jobs/question-rows.js';
 export { sse, SSE_HEADERS, type SseOptions } from './queues/jobs/sse.js';
-export type { AnswerWaitOptions, WaitingJob, WaitingOptions } from './queues/jobs/listings.js';
-export type { AgentOptions, HookOptions, Queue, QueueOptions, SendOptions } from './queues/queue.js';
-export type { Backoff, ErrorClass } from './queues/retries.js';
+export type {
+  AnswerWaitOptions,
+  FailedOptions,
+  RetryFailedOptions,
+  WaitingJob,
+  WaitingOptions,
+} from './queues/jobs/listings.js';
+export type { AgentOptions, HookOptions, Queue, QueueOptions } from './queues/queue.js';
+export type { Backoff, ErrorClass } from './queues/options.js';
 export type { ScheduleOptions } from './queues/schedules.js';
+export type { SendOptions } from './queues/sending.js';
 export type { CheckReplayOptions, ReplayProblem, ReplayReport } from './queues/worker/replay-check.js';
 export type { ServeOptions } from './queues/worker/worker.js';
 export type { Explanation, RunDetails, RunStatus, Waits, WorkerDetails } from './runs/status.js';

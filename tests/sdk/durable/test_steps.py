@@ -17,7 +17,6 @@ from runstate import ConfigError, ConflictError, NonRetryableError, RetryLater, 
 from runstate._core.session.session import Space
 from runstate._core.work.job_context import JOB
 from runstate.durable.history import store
-from runstate.queues.worker import refusals
 from tests.sdk.durable.scene import PATIENT, until, wait_for
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -320,7 +319,7 @@ def test_a_step_warns_in_a_thread_without_the_handlers_context(client, name, cap
 
 
 def test_a_full_space_refuses_a_start_but_takes_the_results_after_it(client, name, monkeypatch):
-    monkeypatch.setattr(refusals, "FIRST_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr("runstate.queues.worker.consumer.FIRST_PAUSE_SECONDS", 0.001)
     calls, request, refused = [], Space.request, threading.Event()
 
     async def refuse_once(self, method, path, body=None, **more):

@@ -11,7 +11,7 @@ import pytest
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, TaskFailedError
 from runstate._core.transport.retrying import Transport
-from runstate.queues.jobs import failed_jobs
+from runstate.queues.jobs import listings
 from tests.sdk.support.workers import serving
 
 
@@ -106,7 +106,7 @@ def test_a_failed_input_fails_the_gather(invert, accept):
 
 
 def test_failures_of_a_finished_gather_can_be_listed_and_retried(invert, broken, monkeypatch):
-    monkeypatch.setattr(failed_jobs, "PAGE_SIZE", 2)
+    monkeypatch.setattr(listings, "FAILED_PAGE_SIZE", 2)
     broken.update({7, 19})
     results = invert.gather(range(20), return_exceptions=True)
     assert "in invert" in results[7].traceback

@@ -7,7 +7,7 @@ import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import ConflictError, NonRetryableError, Runstate, StoppedError, TaskFailedError, TimeoutError
-from runstate.queues.gather import gather_group, named_group
+from runstate.queues.gather import gather_group
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
@@ -146,4 +146,4 @@ def test_name_cannot_be_reused_for_a_different_call(client, name):
 
 def test_fingerprint_sorts_distinct_keys_by_their_utf8_bytes():
     expected = hashlib.sha256("q:a\nq:\uffff\nq:😀".encode()).hexdigest()
-    assert named_group.fingerprint(["q:😀", "q:a", "q:\uffff", "q:a"]) == expected
+    assert gather_group.fingerprint(["q:😀", "q:a", "q:\uffff", "q:a"]) == expected

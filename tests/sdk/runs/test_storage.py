@@ -13,7 +13,6 @@ from runstate import ConfigError, NotFoundError, ResourceExhaustedError, context
 from runstate._core.runtime.loop import run_sync
 from runstate.limits.once import decorator
 from runstate.llm import Meter
-from runstate.queues.worker import refusals
 from tests.sdk.support.workers import serving
 
 
@@ -64,7 +63,7 @@ def test_invalid_ttl(client, ttl):
 
 
 def test_full_space_uses_no_attempt_but_spending_is_charged(client, name, monkeypatch, caplog):
-    monkeypatch.setattr(refusals, "FIRST_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr("runstate.queues.worker.consumer.FIRST_PAUSE_SECONDS", 0.001)
     client.setup(budgets={name: {"limit": 9}})
     attempts = []
 

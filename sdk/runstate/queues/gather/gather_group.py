@@ -12,10 +12,12 @@ failed. That waits until the caller has seen all other outcomes, which may be en
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import math
-from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
 
@@ -33,11 +35,9 @@ from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.attempt_end import TARGETS_MAX
 from runstate.durable.state.routines import JobWait
 from runstate.errors import AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedError
-from runstate.queues.gather.named_group import create_or_join
-from runstate.queues.gather.resumed_members import failed_after_resuming, retry_times
-from runstate.queues.jobs.job import Address, Locate, Task, sender_fields
-from runstate.queues.jobs.job_events import TERMINAL_STATES
-from runstate.queues.jobs.undo_waits import is_undoing, wait_for_undo
+from runstate.queues.jobs.job_status import TERMINAL_STATES, Task
+from runstate.queues.jobs.reopening import is_undoing, wait_for_undo
+from runstate.queues.sending import Address, Locate, sender_fields
 
 T = TypeVar("T")
 
@@ -46,6 +46,15 @@ POLL_INTERVAL_SECONDS = 1.0  # between reads of all jobs, if the API key cannot 
 MAX_SINGLE_READS = 10  # more members than this, or all of them, are read by listing the group's tasks
 PAGE_SIZE = 100  # small, because results may be large
 _EVENT_TYPES = "task.succeeded,task.failed,task.cancelled,task.expired,group.finalized"
+_DIFFERENCES = {
+    "mailboxId": "another queue",
+    "fingerprint": "different inputs",
+    "expectedMembers": "different inputs",
+    "condition": "a different need=",
+    "threshold": "a different need=",
+}
+# No failure is older than this. Without any time, the cluster would use that of the reopening.
+NO_RETRY = "1970-01-01T00:00:00.000Z"
 
 logger = logging.getLogger("runstate")
 
@@ -182,7 +191,7 @@ class Group:
             await self.space.request("POST", f"/scopes/{created.body['scopeId']}/cancel")
 
         if self.name is not None:
-            return await create_or_join(self.space, self.name, body, [task["taskKey"] for task in tasks])
+            return await _create_or_join(self.space, self.name, body, [task["taskKey"] for task in tasks])
         return (await create_or_undo(self.space, "/task-groups", body, undo)).body
 
     async def next_ended(self, min_ended: int, seconds: float) -> list[Task]:
@@ -273,14 +282,14 @@ class Group:
             return True
         if (caller := job_in(self.space)) is None:
             return False
-        return caller.reopens_job(job) or (self.is_private and failed_after_resuming(caller.delivery.message, job))
+        return caller.reopens_job(job) or (self.is_private and _failed_after_resuming(caller.delivery.message, job))
 
     async def _retry_fields(self, jobs: Sequence[Task]) -> list[dict[str, Any]]:
         """Return the fields that say for which retry each job is reopened."""
         caller = job_in(self.space)
         if caller is None or not self.is_private:
             return [{} if caller is None else caller.retry_fields] * len(jobs)
-        times = await retry_times(caller.delivery.message, jobs, self._read_task, has_need=self._has_threshold)
+        times = await _retry_times(caller.delivery.message, jobs, self._read_task, has_need=self._has_threshold)
         return [{"retriedAt": time} for time in times]
 
     async def _reopen(self) -> None:
@@ -463,3 +472,87 @@ class Group:
         ask = partial(self.space.request, "GET", path, query=query, long_poll_seconds=long_poll_seconds)
         reading = retry_transient(ask)
         return (await (self._block(reading) if long_poll_seconds else reading)).body
+
+
+# ------------------------------------------------------------------ named groups
+
+
+async def _create_or_join(space: Space, name: str, body: Mapping[str, Any], keys: Iterable[str]) -> Mapping[str, Any]:
+    """Return the group. An abandoned request is not undone, because another call may have joined."""
+    fields = {**body, "name": name, "fingerprint": fingerprint(keys)}
+    caller = job_in(space)
+    if caller is not None and "originId" in caller.delivery.message:  # what `consume` receives has none
+        job = caller.delivery.message
+        fields |= {"ownerKey": job["taskKey"], "ownerId": job["originId"]}
+        fields["ownerOnly"] = not caller.origin.shares_named_gathers
+    try:
+        return (await space.request("POST", "/task-groups", fields)).body
+    except ConflictError as error:
+        if "differs" not in error.details:
+            raise
+        differences = dict.fromkeys(_DIFFERENCES.get(field, field) for field in error.details["differs"])
+        raise ConflictError(
+            f"gather {name!r} already exists in this run with {' and '.join(differences)}. Repeat the first call to "
+            "continue it, or use another name.",
+            status=error.status,
+            request_id=error.request_id,
+            details=error.details,
+        ) from error
+
+
+def fingerprint(keys: Iterable[str]) -> str:
+    """Return the digest of a set of task keys, as the TypeScript SDK computes it."""
+    return hashlib.sha256(b"\n".join(sorted({key.encode(errors="replace") for key in keys}))).hexdigest()
+
+
+# ------------------------------------------------------------------ resumed members
+#
+# These functions decide for which retry a reopened member of a durable job's own `gather` works.
+#
+# A member that was cancelled with its lead is *resumed*, and behaves as if it had kept running. It does not get the
+# time of the lead's retry, or it would reopen the failures that it has already gone on without, and could change a
+# result that a person has approved. If it then fails, the retry reaches it, as it reaches any older job that fails
+# late.
+
+
+def _failed_after_resuming(lead: Mapping[str, Any], member: Task) -> bool:
+    """Return whether a member has failed without having worked for its lead's retry. `lead` is the lead's delivery."""
+    if member["state"] != "FAILED" or not member.get("resent"):
+        return False
+    return bool(member["retriedAt"] < lead.get("retriedAt", NO_RETRY))
+
+
+async def _retry_times(
+    lead: Mapping[str, Any], members: Sequence[Task], read: Callable[[str], Awaitable[Task]], *, has_need: bool
+) -> list[str]:
+    """Return the `retriedAt` with which to reopen each member. `read` returns the job with an ID."""
+    retried_at = lead.get("retriedAt", NO_RETRY)
+    # A call that misses a numeric `need` cancels its other members too. The retry of its failed lead reaches those.
+    maybe_unneeded = {
+        each["id"]
+        for each in members
+        if has_need and each["state"] == "CANCELLED" and each.get("endedAt", retried_at) < retried_at
+    }
+    cancellations = await _cancellation_times(lead, read) if maybe_unneeded else []
+
+    def retry_time(member: Task) -> str:
+        if member["state"] == "FAILED":  # the cluster reopens only a job that is older than this time
+            after_creation = datetime.fromisoformat(member["createdAt"]) + timedelta(milliseconds=1)
+            return max(datetime.fromisoformat(retried_at), after_creation).isoformat()
+        is_resumed = member["id"] not in maybe_unneeded or any(
+            member["createdAt"] <= at <= member["endedAt"] for at in cancellations
+        )
+        return str(member.get("retriedAt", NO_RETRY) if is_resumed else retried_at)
+
+    return [retry_time(member) for member in members]
+
+
+async def _cancellation_times(lead: Mapping[str, Any], read: Callable[[str], Awaitable[Task]]) -> list[str]:
+    """Return when earlier generations of the lead were cancelled, as far as they have not been purged."""
+    times = []
+    with suppress(NotFoundError):
+        while "retryOf" in lead:
+            lead = await read(lead["retryOf"])
+            if lead["state"] == "CANCELLED":
+                times.append(lead["endedAt"])
+    return times

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Generic, Literal, TypeVar
 
 from runstate._core.identity.keys import check_name
-from runstate._core.runtime import tracing, worker_loop
+from runstate._core.runtime import worker_loop
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.runtime.signals import Signal
@@ -27,9 +27,8 @@ from runstate._core.transport.encoding import drop_none, quote_segment
 from runstate._core.values import payloads
 from runstate._core.values.codec import MESSAGE_DATA, PLAIN, Codec
 from runstate._core.waits import deadlocks
-from runstate._core.waits.long_poll import AsyncEvents, BlockingEvents, Page, poll_while
-from runstate._core.work.context import RunInfo
-from runstate._core.work.job_context import JOB, job_in, until_attempt_ends
+from runstate._core.waits.long_poll import AsyncEvents, BlockingEvents, poll_while
+from runstate._core.work.job_context import job_in, until_attempt_ends
 from runstate.config.units import Duration, check_count, parse_duration
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import run_blocking
@@ -40,72 +39,32 @@ from runstate.errors import (
     ConfigError,
     ConflictError,
     NotFoundError,
-    RecordedFailure,
     RunstateError,
     StoppedError,
     TaskFailedError,
     TimeoutError,
 )
-from runstate.queues.jobs.job_events import TERMINAL_STATES, Position, next_job_page
-from runstate.queues.jobs.job_status import JobStatus as JobStatus
-from runstate.queues.jobs.job_status import failure_text, job_status
+from runstate.queues.jobs.job_status import (
+    TERMINAL_STATES,
+    JobStatus,
+    Position,
+    Task,
+    failure_text,
+    job_status,
+    next_job_page,
+    recorded_failure,
+)
 from runstate.queues.jobs.job_steps import JobStep, read_steps
-from runstate.queues.jobs.offers import offer_at_once
 from runstate.queues.jobs.question_rows import Row, list_questions
-from runstate.queues.jobs.undo_waits import is_undoing, wait_for_undo
+from runstate.queues.jobs.reopening import reopen
 from runstate.queues.jobs.within import Within
 from runstate.runs.events import RunEvent, run_event
 from runstate.runs.implicit_steps import Sending
 from runstate.runs.run import Run, used_run
-from runstate.streams.choices import UNSTREAMED
 from runstate.streams.pieces import Piece, aiterate, extras, iterate
 from runstate.streams.subscriptions import Subscription, check_cursor
 
 R = TypeVar("R")
-
-Task = Mapping[str, Any]  # as the HTTP API returns it
-
-
-@dataclass(frozen=True)
-class Address:
-    """The destination of a queue's jobs.
-
-    Attributes:
-        run: The run.
-        mailbox_id: The queue's ID.
-        requirements: The request fields that give each job its resource requirements. Empty if it has none.
-        has_retry_delay: Whether the queue has its own `retry_delay_seconds`.
-        requirements_replaced: Whether an update of the queue has replaced the requirements that this program declares.
-        use_run: Whether the jobs are sent under `use`, so that their handlers work in `run`.
-    """
-
-    run: RunInfo
-    mailbox_id: str
-    requirements: Mapping[str, Any]
-    has_retry_delay: bool
-    requirements_replaced: bool
-    use_run: bool
-
-    def fields_of(self, task: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a job's request fields with its requirements."""
-        fields = {**task, **self.requirements}
-        if self.use_run:
-            fields["useRun"] = True
-        return fields
-
-
-def sender_fields(space: Space) -> dict[str, Any]:
-    """Return the request fields that link a job to the caller's trace, and to its job and that one's retry."""
-    fields: dict[str, Any] = {**tracing.context_fields({} if (job := JOB.get()) is None else job.delivery.message)}
-    if (parent := job_in(space)) is not None:
-        fields |= parent.retry_fields
-        fields["parentId"] = parent.delivery.message["taskId"]
-    if UNSTREAMED.get():
-        fields["unstreamed"] = True
-    return fields
-
-
-Locate = Callable[[], Awaitable[Address]]
 
 
 @dataclass(frozen=True)
@@ -359,11 +318,11 @@ class Job(Generic[R]):
                 print(event.data)
             print(job.result())
         """
-        return BlockingEvents(self._event_page, run_event, Position.after(after))
+        return BlockingEvents(partial(next_job_page, self._space, self._latest), run_event, Position.after(after))
 
     def aevents(self, *, after: str | None = None) -> AsyncEvents[RunEvent]:
         """Async version of `events`, for `async for`."""
-        return AsyncEvents(self._event_page, run_event, Position.after(after))
+        return AsyncEvents(partial(next_job_page, self._space, self._latest), run_event, Position.after(after))
 
     def stream(
         self,
@@ -440,27 +399,10 @@ class Job(Generic[R]):
         """Async version of `cancel`."""
         return await run_async(self._change("cancel", reason=reason), shield=True)
 
+    # ------------------------------------------------------------------ internal to the SDK
+
     async def _latest(self) -> Task:
         return await self._check_access() or await self._follow(self._read)
-
-    async def _status(self) -> JobStatus:
-        return job_status(await self._latest())
-
-    async def _event_page(self, position: Position) -> Page | None:
-        return await next_job_page(self._space, self._latest, position)
-
-    async def _subscribe(self, after: str | None, include: Sequence[str], optional: Sequence[str] = ()) -> Subscription:
-        await retry_transient(self._check_access)
-        return Subscription(self._space, self.id, after, [*include, *optional])
-
-    async def _change(self, action: str, **body: Any) -> JobStatus:
-        """Wake or cancel the latest generation. Earlier ones have ended, so the request does not affect them."""
-
-        async def post(path: str) -> Task:
-            return (await self._space.request("POST", f"{path}/{action}", drop_none(**body))).body
-
-        await self._check_access()
-        return job_status(await self._follow(post))
 
     async def _check_access(self) -> Task | None:
         """Check on first use that the job is in the handle's run and queue. Return the job if that had to read it."""
@@ -469,13 +411,6 @@ class Job(Generic[R]):
             return None
         if task is None or "retriedAs" in task:
             task = await self._follow(self._read)
-        await self._check_queue_of(task)
-        return task
-
-    async def _check_queue_of(self, task: Task) -> None:
-        """Check on first use that a job which the caller has read is in the handle's queue."""
-        if self._queue_id or not self._queue_name:
-            return
         queue_id = task["mailboxId"]
 
         async def read_name() -> str:
@@ -488,6 +423,7 @@ class Job(Generic[R]):
                 status=404,
             )
         self._queue_id = queue_id
+        return task
 
     async def _read(self, path: str) -> Task:
         return (await self._space.request("GET", path)).body
@@ -546,7 +482,7 @@ class Job(Generic[R]):
             if (caller := job_in(self._space)) is None:
                 return task
             if "retriedAs" not in task and caller.reopens_job(task):
-                task = await self._reopen(task, caller.retry_fields, wait, until if long_poll else time())
+                task = await reopen(self._space, task, caller.retry_fields, wait, until if long_poll else time())
             if task["state"] == "FAILED" and "parentId" in task and "retriedAs" not in task:
                 # The caller may replace the job, so a bulk retry must leave it out from now on.
                 receive = partial(self._space.request, "POST", f"/tasks/{task['id']}/receive-failure")
@@ -556,19 +492,6 @@ class Job(Generic[R]):
         await retry_transient(self._check_access, until)
         with until_attempt_ends(self._queue_id):
             return await self._follow(poll)
-
-    async def _reopen(self, task: Task, fields: Mapping[str, Any], wait: JobWait | None, until: float) -> Task:
-        """Return a failed task with its successor. It counts as pending if its hook is still undoing it at `until`."""
-        while True:
-            try:
-                reply = await self._space.request_with_backoff("POST", f"/tasks/{task['id']}/reopen", fields)
-                return {**task, "retriedAs": reply.body["taskId"]}
-            except ConflictError as refusal:
-                if not is_undoing(refusal):  # it cannot be retried, so its failure stands
-                    return task
-                if asyncio.get_running_loop().time() >= until:
-                    return {**task, "state": "PENDING"}
-                await wait_for_undo(self._space, refusal, wait, until)
 
     async def _retry(self, from_step: int | None) -> None:
         body = None
@@ -609,8 +532,35 @@ class Job(Generic[R]):
             await self._check_access()  # here, a deleted job must not differ from another run's
         data = payloads.prepare_message(self._space.session.config.payload_store, message["data"])
         body = {**drop_none(key=default_key or None), **message, "data": data}
+        body |= drop_none(offer=True, queue=self._queue_name or None)
         await stored_values.write_prepared(data)
-        return await offer_at_once(self._space, self.id, body, self._queue_name)
+        try:
+            await self._space.request("POST", f"/tasks/{quote_segment(self.id)}/send", body)
+        except NotFoundError as error:
+            if "otherQueue" in error.details:
+                raise
+            return False
+        except ConflictError as error:
+            if "reason" in error.details:  # the job has ended, or has closed the topic
+                return False
+            raise
+        return True
+
+    async def _status(self) -> JobStatus:
+        return job_status(await self._latest())
+
+    async def _subscribe(self, after: str | None, include: Sequence[str], optional: Sequence[str] = ()) -> Subscription:
+        await retry_transient(self._check_access)
+        return Subscription(self._space, self.id, after, [*include, *optional])
+
+    async def _change(self, action: str, **body: Any) -> JobStatus:
+        """Wake or cancel the latest generation. Earlier ones have ended, so the request does not affect them."""
+
+        async def post(path: str) -> Task:
+            return (await self._space.request("POST", f"{path}/{action}", drop_none(**body))).body
+
+        await self._check_access()
+        return job_status(await self._follow(post))
 
     async def _questions(self, run: Run | None, limit: int | None) -> list[Question]:
         await self._check_access()
@@ -784,17 +734,5 @@ def job_error(
             error.input = payloads.unpack(space.session.config.payload_store, error.input)
             error.input = codecs.input.decode(error.input)
     if failed and "input" in task:
-        when = f"on attempt {error.attempts}" if error.attempts else "before its first attempt"
-        remedy = f"call `error.job.retry()` or run `runstate retry {job_id}`"
-        if (caller := job_in(space)) is not None:
-            waiting = caller.delivery.message
-            remedy = f"retry the job that waited for it, which reopens it: `runstate retry {waiting['taskId']}`"
-        text = f"job {job_id} ({error.label}) failed {when}. After you fix the cause, {remedy}."
-        text = f"{text}\n{error.traceback or ''}".rstrip()
-        if is_old:  # after the traceback, whose source lines may no longer exist
-            text += (
-                "\nThis failure is from an earlier run of the job. Sending the same input has not run it again, "
-                f"even if its code has changed. To do so, {remedy}."
-            )
-        error.__cause__ = RecordedFailure(text)
+        error.__cause__ = recorded_failure(space, task, is_old=is_old)
     return error

@@ -1,22 +1,34 @@
-"""List the jobs of a queue that wait for a message."""
+"""List the waiting and the failed jobs of a queue in a run and its descendants, and retry the failed ones.
+
+The functions run on the private loop.
+"""
 
 from __future__ import annotations
 
+import logging
+from collections import Counter
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
 from runstate.config.units import check_count
 from runstate.errors import ConfigError
-from runstate.queues.jobs.job import Job, JobCodecs, Locate, Task
-from runstate.queues.jobs.job_status import parse_waits
+from runstate.queues.jobs.job import Job, JobCodecs
+from runstate.queues.jobs.job_status import Task, parse_waits
+from runstate.queues.sending import Locate
 from runstate.runs.events import RunEvent, last_event
 from runstate.runs.implicit_steps import Sending
 
 R = TypeVar("R")
 
-PAGE_SIZE = 500
+WAITING_PAGE_SIZE = 500
+FAILED_PAGE_SIZE = 128  # the IDs of a page must fit one URL
+
+logger = logging.getLogger("runstate")
 
 
 @dataclass(frozen=True)
@@ -74,8 +86,8 @@ class WaitingJob(Generic[R]):
 
 
 async def list_waiting(space: Space, locate: Locate, codecs: JobCodecs, limit: int | None) -> list[WaitingJob[Any]]:
-    """Return the first `limit` waiting jobs in a run and its descendants. For the private loop only."""
-    page_size = PAGE_SIZE if limit is None else min(check_count(limit, "limit"), PAGE_SIZE)
+    """Return the first `limit` waiting jobs in a run and its descendants."""
+    page_size = WAITING_PAGE_SIZE if limit is None else min(check_count(limit, "limit"), WAITING_PAGE_SIZE)
     address = await locate()
     query = {
         "scopeId": address.run.id,
@@ -85,12 +97,12 @@ async def list_waiting(space: Space, locate: Locate, codecs: JobCodecs, limit: i
         "limit": page_size,
     }
     found: list[WaitingJob[Any]] = []
-    while True:
-        page = (await space.request("GET", "/tasks", query=query)).body
-        found += [_waiting_job(space, codecs, task) for task in page["tasks"]]
-        if page["nextCursor"] is None or (limit is not None and len(found) >= limit):
-            return found[:limit]
-        query["cursor"] = page["nextCursor"]
+    async with aclosing(_pages(space, "/tasks", query)) as pages:
+        async for page in pages:
+            found += [_waiting_job(space, codecs, task) for task in page]
+            if limit is not None and len(found) >= limit:
+                break
+    return found[:limit]
 
 
 def _waiting_job(space: Space, codecs: JobCodecs, task: Task) -> WaitingJob[Any]:
@@ -105,3 +117,48 @@ def _waiting_job(space: Space, codecs: JobCodecs, task: Task) -> WaitingJob[Any]
     )
     vars(item)["_waits"] = task["waitsFor"]["messages"]  # a new field would change what `asdict` returns
     return item
+
+
+async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Task]:
+    """Return the failed tasks that have not been retried, with their inputs and tracebacks."""
+    tasks: list[Task] = []
+    async for failed in _pages(space, "/failed-tasks", {**await _filter(locate, tag), "limit": FAILED_PAGE_SIZE}):
+        async for page in _pages(space, "/tasks", {"ids": ",".join(row["id"] for row in failed)}):
+            tasks += page
+    return tasks
+
+
+async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_agents: bool | None) -> int:
+    """Retry the failed tasks in bulk, and return their number."""
+    body = await _filter(locate, tag) | drop_none(skipSubAgents=skip_sub_agents)
+    counts = Counter[str]()
+    while True:
+        page = (await space.request_with_backoff("POST", "/failed-tasks/retry", body)).body
+        counts.update({name: page.get(name, 0) for name in ("changed", "leftOut", "skipped")})
+        if page["nextCursor"] is None:
+            break
+        body = body | {"cursor": page["nextCursor"]}
+    logger.info(
+        "retry_failed: retried %(changed)d, left out %(leftOut)d that a lead may have replaced, and skipped "
+        "%(skipped)d that cannot be retried",
+        counts,
+    )
+    return counts["changed"]
+
+
+async def _filter(locate: Locate, tag: str | None) -> dict[str, Any]:
+    if tag is not None and not (isinstance(tag, str) and "=" in tag):
+        raise ConfigError(f"tag: must have the form 'name=value', such as 'customer=acme', not {tag!r:.80}")
+    address = await locate()
+    return drop_none(scopeId=address.run.id, mailboxId=address.mailbox_id, tag=tag)
+
+
+async def _pages(space: Space, path: str, query: dict[str, Any]) -> AsyncGenerator[list[Task]]:
+    """Yield the pages of a list of tasks, except empty ones."""
+    while True:
+        page = (await space.request("GET", path, query=query)).body
+        if page["tasks"]:
+            yield page["tasks"]
+        if page["nextCursor"] is None:
+            return
+        query = query | {"cursor": page["nextCursor"]}

@@ -1,4 +1,12 @@
-"""One attempt at a job, from its admission to its outcome. `Attempt` owns it, and its methods are in that order.
+"""The life of a job: one attempt, from its admission to its outcome.
+
+`Attempt.run` passes itself to `call_with_hooks`, which calls its methods in the order of this file:
+
+1. `begin` opens the bills and the history, and starts the timer.
+2. `_call` reads the input and runs the handler.
+3. If the handler returns, `prepare_result` encodes its result, and `end` charges the budgets and records it.
+4. If it raises, `fail` charges them, and `_give_up` returns the job to its queue or fails it.
+5. Meanwhile, the timer or `_watch` can end the attempt without waiting for the handler.
 
 If the handler raises, exceeds its time limit or cannot read its input, the job is retried after a delay. It fails
 without a retry if the error is final, or if its result can never be stored: repeating finished work would only pay for
@@ -19,6 +27,7 @@ from functools import partial
 from typing import Any
 
 from runstate._core.identity.keys import canonical_json
+from runstate._core.resources.lookup import get_by_name, is_split, with_named
 from runstate._core.runtime import clock, tracing
 from runstate._core.runtime.loop import private_loop, run_async
 from runstate._core.runtime.reporting import report
@@ -26,7 +35,8 @@ from runstate._core.runtime.signals import AnyOf, Signal, call_in
 from runstate._core.runtime.threads import ReusedThreads, is_async, resolve_awaitable, start_in_thread
 from runstate._core.session.background_retry import send_with_retries
 from runstate._core.session.lease import Lease
-from runstate._core.values import payloads
+from runstate._core.session.session import Space
+from runstate._core.values import money, payloads
 from runstate._core.work import call_tracking
 from runstate._core.work.charges import Bill, refusals_under
 from runstate._core.work.context import RunContext
@@ -43,12 +53,12 @@ from runstate.durable.state.identity import open_history
 from runstate.durable.state.routines import Execution
 from runstate.errors import DivergedError, StoppedError, TaskFailedError, TimeoutError, ValidationError, causes_of
 from runstate.limits.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
-from runstate.queues.jobs.job import Address
+from runstate.limits.requirements import JobRequirements
+from runstate.limits.reservations import Budget, Charge, expiry_fields, reserve
+from runstate.queues.options import DEFAULT_BACKOFF, delay_fields
 from runstate.queues.queue import Queue
-from runstate.queues.retries import DEFAULT_BACKOFF, delay_fields
-from runstate.queues.worker.django import call_and_close
-from runstate.queues.worker.handlers import await_handler, call_handler
-from runstate.queues.worker.job_bills import open_bills
+from runstate.queues.sending import Address
+from runstate.queues.worker.handlers import await_handler, call_and_close, call_handler
 from runstate.queues.worker.replay_check import check_result
 from runstate.runs.run import WORKER_RUN, Run, refuse_to_end_others
 
@@ -124,40 +134,24 @@ class Attempt(CallHooks):
     async def run(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Run the attempt from the worker's loop. A failure is reported, and a refusal is raised to the consumer."""
         with tracing.process_span(self._queue.name, self._received.message, self._address.run.id) as span:
-            await self._run_in(span, ending, threads)
-
-    async def _run_in(self, span: Any, ending: Signal, threads: ReusedThreads | None) -> None:
-        try:
-            if is_async(self._handler):
-                await call_with_hooks_async(self._run, self, self._call_async)
-            else:
-                await self._run_in_thread(ending, threads)
-        except BaseException as error:
-            await run_async(self._give_up(error), shield=True)
-            if not isinstance(error, Exception):
-                raise
-            verdict = self._classify(error)
-            if verdict.is_failure and not self._was_cancelled():
-                tracing.record_failure(span, error)
-            # The renewer logs lost leases, and `_time_out` a timeout.
-            if verdict.is_failure and not self.lease.is_lost:
-                self._report(error)
-            _drop_tracebacks(error)
-            if verdict.job == "return":
-                raise verdict.blamed from verdict.blamed.__cause__
-
-    def _was_cancelled(self) -> bool:
-        lost_to_cancellation = self.lease.is_lost and self._timing_out is None and not self._job.was_replaced
-        return lost_to_cancellation or self._received.task_state == "CANCELLED"
-
-    def _classify(self, error: BaseException) -> Verdict:
-        return classify(
-            error,
-            non_retryable=self._policy.non_retryable,
-            unstorable=self._unstorable,
-            retried=self.context.attempt > 1,
-            durable=self._durable is not None,
-        )
+            try:
+                if is_async(self._handler):
+                    await call_with_hooks_async(self._run, self, self._call_async)
+                else:
+                    await self._run_in_thread(ending, threads)
+            except BaseException as error:
+                await run_async(self._give_up(error), shield=True)
+                if not isinstance(error, Exception):
+                    raise
+                verdict = self._classify(error)
+                if verdict.is_failure and not self._was_cancelled():
+                    tracing.record_failure(span, error)
+                # The renewer logs lost leases, and `_time_out` a timeout.
+                if verdict.is_failure and not self.lease.is_lost:
+                    self._report(error)
+                _drop_tracebacks(error)
+                if verdict.job == "return":
+                    raise verdict.blamed from verdict.blamed.__cause__
 
     async def _run_in_thread(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Wait for the handler's thread, unless the worker is `ending` and the lease is lost. It may never return."""
@@ -181,10 +175,12 @@ class Attempt(CallHooks):
         if error is not None:
             raise error
 
+    # ------------------------------------------------------------------ 1. begin
+
     async def begin(self) -> None:
         self.lease.raise_if_lost()
-        space, needs = self._received.space, self._queue.settings.requirements
-        self.bills = await open_bills(space, self._received.message, needs, self._address, self.tracker)
+        needs = self._queue.settings.requirements
+        self.bills = await _open_bills(self._received.space, self._received.message, needs, self._address, self.tracker)
         if self._durable is not None:
             try:
                 await open_history(self._durable)  # before the input is decoded, which a later version may have changed
@@ -198,6 +194,8 @@ class Attempt(CallHooks):
             private_loop().spawn_daemon(self._watch(self._durable))
         if self._policy.timeout_seconds is not None:
             self._start_timer(self._policy.timeout_seconds, clock.monotonic())
+
+    # ------------------------------------------------------------------ 2. the handler
 
     def _call(self, loop: asyncio.AbstractEventLoop) -> Any:
         if self._durable is not None:
@@ -225,6 +223,16 @@ class Attempt(CallHooks):
                 await run_handler(self._durable, lambda: await_handler(self._handler(input)), blocking=False)
             )
 
+    def _decode_input(self, data: Any) -> Any:
+        has_begun = False
+        if self._durable is not None:
+            self._durable.dates.note_source(data)
+            has_begun = self._durable.store.history.newest_call() is not None
+        try:
+            return self._queue.codecs.input.decode(data, strict=not has_begun)
+        except ValidationError as error:
+            raise builds.written_by(error, ()) from error.__cause__  # the build of a producer is not known
+
     @contextmanager
     def _in_handler(self) -> Iterator[None]:
         self._is_in_handler = True
@@ -237,15 +245,7 @@ class Attempt(CallHooks):
         """Return whether the handler or a step is running. A step in a thread can outlast its handler."""
         return self._is_in_handler or bool(self._durable and self._durable.routines)
 
-    def _decode_input(self, data: Any) -> Any:
-        has_begun = False
-        if self._durable is not None:
-            self._durable.dates.note_source(data)
-            has_begun = self._durable.store.history.newest_call() is not None
-        try:
-            return self._queue.codecs.input.decode(data, strict=not has_begun)
-        except ValidationError as error:
-            raise builds.written_by(error, ()) from error.__cause__  # the build of a producer is not known
+    # ------------------------------------------------------------------ 3. its result
 
     def prepare_result(self, value: Any) -> Any:
         self._check_cap()
@@ -283,12 +283,13 @@ class Attempt(CallHooks):
             raise
 
     def end(self, value: Any) -> Coroutine[Any, Any, None]:
+        # Neither this nor `fail` is a coroutine function, so that the user's `cost` does not run on the private loop.
         if not self.bills:  # otherwise the next job must not be admitted before this one is charged
             self._job.note_returned()
             return self._record(value)
-        return self._end(value, {bill: bill.price_logged(self._result) for bill in self.bills})
+        return self._charge_and_record(value, {bill: bill.price_logged(self._result) for bill in self.bills})
 
-    async def _end(self, value: Any, prices: Mapping[Bill, int]) -> None:
+    async def _charge_and_record(self, value: Any, prices: Mapping[Bill, int]) -> None:
         # Concurrent, so that a shutdown during the charge cannot requeue a job that has a result.
         charges = [bill.pay(amount) for bill, amount in prices.items()]
         for outcome in await asyncio.gather(*charges, self._record(value), return_exceptions=True):
@@ -308,20 +309,21 @@ class Attempt(CallHooks):
 
     async def _finish_runs(self) -> None:
         """End the runs that the handler has finished. From now on, `finish` does that itself."""
+
+        async def finish(run_id: str) -> None:
+            await refuse_to_end_others(self._job, run_id, "finish")  # a request may have come since the handler's call
+            await self._received.space.request("POST", f"/scopes/{run_id}/complete")
+
         self._job.own_runs = frozenset()
         while self._job.finished_runs:
-            await send_with_retries(
-                partial(self._finish_run, self._job.finished_runs.pop()), "failed to finish the run"
-            )
+            await send_with_retries(partial(finish, self._job.finished_runs.pop()), "failed to finish the run")
 
-    async def _finish_run(self, run_id: str) -> None:
-        await refuse_to_end_others(self._job, run_id, "finish")  # a request may have arrived since the handler's call
-        await self._received.space.request("POST", f"/scopes/{run_id}/complete")
+    # ------------------------------------------------------------------ 4. its error
 
     def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
-        return self._fail(error, {bill: bill.price_error(error) for bill in self.bills})
+        return self._charge_and_give_up(error, {bill: bill.price_error(error) for bill in self.bills})
 
-    async def _fail(self, error: BaseException, prices: Mapping[Bill, int]) -> None:
+    async def _charge_and_give_up(self, error: BaseException, prices: Mapping[Bill, int]) -> None:
         self._cancel_timer()
         if self._timing_out is not None:
             await self._timing_out
@@ -362,6 +364,15 @@ class Attempt(CallHooks):
             await self._hook_hold.precede_outcome()
         await self._received.give_up(error, remedy=self._job.remedy, verdict=verdict, **fields)
 
+    def _classify(self, error: BaseException) -> Verdict:
+        return classify(
+            error,
+            non_retryable=self._policy.non_retryable,
+            unstorable=self._unstorable,
+            retried=self.context.attempt > 1,
+            durable=self._durable is not None,
+        )
+
     def _source_of(self, error: BaseException) -> str | None:
         """Return what a page may learn about the cause of an error. The cluster knows a budget's refusal anyway."""
         if follows_failed_job(error):
@@ -373,9 +384,14 @@ class Attempt(CallHooks):
     def _has_reached_max_hold(self) -> bool:
         return getattr(self.lease.signal.reason, "code", None) == "LEASE_RENEWALS_EXHAUSTED"
 
+    def _was_cancelled(self) -> bool:
+        lost_to_cancellation = self.lease.is_lost and self._timing_out is None and not self._job.was_replaced
+        return lost_to_cancellation or self._received.task_state == "CANCELLED"
+
     def _report(self, error: BaseException) -> None:
         """Report the failure of this attempt. Only the last is an error, and prints its traceback to stderr."""
-        job, state = self._received.message, self._received.task_state
+        job = self._received.message
+        state = self._received.task_state
         if "run" in job and state == "CANCELLED":
             logger.info("job %s of queue %r was cancelled with its run", job["taskId"], self._queue.name)
             return
@@ -402,6 +418,8 @@ class Attempt(CallHooks):
                 "runstate_attempt": self.context.attempt,
             },
         )
+
+    # ------------------------------------------------------------------ 5. an end without the handler
 
     async def _watch(self, execution: Execution) -> None:
         """Pause a durable attempt that only waits for other jobs, and end one whose code holds up an interrupt."""
@@ -460,3 +478,59 @@ def _drop_tracebacks(error: BaseException) -> None:
     """
     for each in causes_of(error, implicit=True):
         BaseException.with_traceback(each, None)  # a frozen dataclass refuses an assignment
+
+
+# ------------------------------------------------------------------ bills
+
+
+async def _open_bills(
+    space: Space, job: Mapping[str, Any], needs: JobRequirements, address: Address, tracker: call_tracking.CallTracker
+) -> list[Bill]:
+    """Return a bill for each budget that the job requires, and for the one that this worker declares in `needs`."""
+
+    def run_of(budget: Budget) -> str:
+        """Without `use`, the handler works in the worker's run, but the job's own run selects a split budget's key."""
+        return str(job["scopeId"]) if is_split(budget) and "run" not in job else address.run.id
+
+    own = None if address.requirements_replaced else needs.budget
+    held = job["reservations"]
+    required = await _budget_requirements(space, job) if held else []
+    charges = []
+    for each in required:
+        if each["name"] != own:
+            budget = await get_by_name(space, "budgets", each["name"])
+            amount = money.required_reserve(each, budget["scale"])
+            charges.append((Charge(space, budget, run_of(budget), held), amount))
+    if own is not None:
+        admitted = len(charges) < len(required)
+        charges.append(await _charge_own(space, own, needs, run_of, held if admitted else []))
+    # Every bill must be paid, so none is opened before the last request that can fail.
+    return [Bill(each, amount, needs.cost if each.name == needs.budget else None, tracker) for each, amount in charges]
+
+
+async def _budget_requirements(space: Space, task: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the job's budget requirements, as its producer or its queue declared them."""
+    if "requirements" not in task:  # only `admit-many` returns them
+        task = (await space.request("GET", f"/tasks/{task['taskId']}")).body
+    if "requirements" not in task:
+        task = (await space.request("GET", f"/mailboxes/{task['mailboxId']}")).body
+    return list((task["requirements"] or {}).get("budgets", []))
+
+
+async def _charge_own(
+    space: Space, name: str, needs: JobRequirements, run_of: Callable[[Budget], str], held: list[str]
+) -> tuple[Charge, int]:
+    """Return the charge and amount for this worker's budget. `held` is empty if the job has no reservation in it."""
+    budget = await get_by_name(space, "budgets", name)
+    amount = money.parse(needs.reserve, "reserve")
+    charge = Charge(space, budget, run_of(budget), held)
+
+    async def reserve_own(current: Mapping[str, Any]) -> Charge:
+        own = await reserve(space, current, run_of(current), amount, await expiry_fields(space))
+        return Charge(space, current, run_of(current), [own["reservationId"]])
+
+    if not held:
+        # Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
+        await charge.settle(0)
+        charge = await with_named(space, "budgets", name, reserve_own)
+    return charge, amount

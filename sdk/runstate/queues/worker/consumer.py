@@ -1,5 +1,7 @@
 """The consumer loop: receive a delivery for each free slot, and process it in a task on the caller's event loop.
 
+`_Intake` polls and counts the slots, and `_Completions` reports the results. Both run on the private loop.
+
 When asked to stop, a consumer takes no new deliveries and waits for running handlers. Deliveries that outlast the
 shutdown timeout go back to the queue without using an attempt. So do all deliveries of a consumer that is cancelled,
 those that wait for a task which only this worker might start, and those of a daemon thread when its process exits.
@@ -8,10 +10,14 @@ those that wait for a task which only this worker might start, and those of a da
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import math
-from collections.abc import Collection
+import random
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 from runstate._core.runtime.loop import private_loop, run_async, running_loop
 from runstate._core.runtime.reporting import report
@@ -19,20 +25,44 @@ from runstate._core.runtime.shutdown import Event, forward_event
 from runstate._core.runtime.signals import Flag, call_in
 from runstate._core.runtime.threads import ReusedThreads
 from runstate._core.runtime.worker_loop import WORKER_LOOP, WorkerLoop
+from runstate._core.session.batch import array_body, prefix_length
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import encode_json, quote_segment
 from runstate._core.waits import deadlocks
 from runstate._core.work import charges
-from runstate._core.work.deliveries import LeasedMessage, Source, withdraw_all
-from runstate._core.work.job_context import JOB, JobContext
+from runstate._core.work.deliveries import (
+    WAIT_MS_MAX,
+    Fields,
+    LeasedMessage,
+    SendCompletion,
+    Source,
+    admit_many,
+    receive,
+    withdraw_all,
+)
+from runstate._core.work.job_context import JOB, JobContext, State
 from runstate._core.work.verdicts import is_temporary
 from runstate.config.units import Duration, check_count, parse_duration
-from runstate.errors import RunstateError, StoppedError
-from runstate.queues.worker import django
-from runstate.queues.worker.intake import Intake
-from runstate.queues.worker.refusals import RefusalPause
+from runstate.errors import RunstateError, StoppedError, UnavailableError
+from runstate.queues.worker.handlers import django_request
 
 CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
 CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work
 STARVED_SECONDS = 10.0  # how long a shutdown lets other workers start the tasks that a handler waits for
+
+FIRST_PAUSE_SECONDS = 0.25
+PAUSE_SECONDS_MAX = 10.0
+
+MIN_POLL_INTERVAL_SECONDS = 0.25  # between long polls that return nothing
+PROMPT_SECONDS = 0.1  # a long poll that returns a message this soon suggests a backlog
+# Each long poll lasts a random share of its duration. A failover restarts the polls of all workers at once, and with
+# equal durations they would keep ending together.
+POLL_SHARE = (0.8, 1.0)
+DELIVERIES_MAX = 64  # the server's limit for one admission
+
+HOLD_SECONDS = 0.2  # well within the shortest lease
+REQUEST_BYTES = 130_000  # a node that is short of memory still accepts a completion of 128 KiB
 
 CANCELLED = StoppedError("its task was cancelled")
 RUN_ENDED = StoppedError("its run has ended")
@@ -54,8 +84,8 @@ class Consumer:
         self._concurrency = check_count(concurrency, "concurrency")
         self._served = served
         self._threads = ReusedThreads() if reuse_threads else None  # for synchronous handlers
-        self._intake = Intake(self.locate, concurrency, self._allowed)
-        self._pause = RefusalPause()
+        self._intake = _Intake(self.locate, concurrency, self._allowed)
+        self._pause = _RefusalPause()
         self._stop = Flag()  # its reason follows "because" in the log
         self._stop_event: Event | None = None
         self._fatal: BaseException | None = None
@@ -146,7 +176,7 @@ class Consumer:
         JOB.set(job)  # each delivery has its own task, and so its own context
         try:
             with deadlocks.observing(received.lease, partial(self._on_blocked, job)):
-                async with django.request_context():
+                async with django_request():
                     await self.process(received, job)
         except (RunstateError, SystemExit) as error:  # the latter from a callback or a signal handler
             if isinstance(error, RunstateError) and is_temporary(error):
@@ -225,3 +255,293 @@ class Consumer:
             returns += [key.release() for key in list(job.once_keys) if not key.lease.ended]
             returns.append(received.give_up(asyncio.CancelledError()))
         await asyncio.gather(*returns)
+
+
+class _RefusalPause:
+    """The pause of a consumer that would otherwise receive a refused delivery again at once. Refusals double it."""
+
+    def __init__(self) -> None:
+        self._seconds = FIRST_PAUSE_SECONDS
+        self._refusal: str | None = None
+        self._finished = asyncio.Event()
+
+    @property
+    def due(self) -> bool:
+        """Whether a pause must come before the next delivery."""
+        return self._refusal is not None
+
+    @property
+    def probing(self) -> bool:
+        """Whether no handler has finished since the last pause, so that the next delivery may be refused too."""
+        return self._seconds > FIRST_PAUSE_SECONDS
+
+    def note_refusal(self, what: str, error: RunstateError) -> None:
+        """Pause before the next delivery."""
+        outcome = "could not continue" if error.details.get("spaceFull") else "did not start"
+        self._refusal = f"{what} {outcome} and keeps its attempts: {type(error).__name__}: {error}"
+        self._finished.clear()
+
+    def reset(self) -> None:
+        """End the pause: a handler has finished, which may have freed what was missing."""
+        self._seconds, self._refusal = FIRST_PAUSE_SECONDS, None
+        self._finished.set()
+
+    async def wait(self) -> None:
+        """Wait for the end of the pause, if there is one."""
+        if self._refusal is None:
+            return
+        seconds, self._seconds = self._seconds, min(2 * self._seconds, PAUSE_SECONDS_MAX)
+        report(f"{self._refusal}. Trying again within {seconds:g} s.")
+        timer = asyncio.get_running_loop().call_later(seconds, self._finished.set)
+        try:
+            await self._finished.wait()
+        finally:
+            timer.cancel()
+        self._refusal = None
+
+
+class _Intake:
+    """Receives deliveries for the free slots of one consumer, with at most one long poll open.
+
+    While the queue has a backlog, requests do not wait. A slot becomes free when its delivery's completion is sent, so
+    the completion and the next admission can share a batch request and a log entry.
+    """
+
+    def __init__(
+        self, locate: Callable[[], Coroutine[Any, Any, Source]], concurrency: int, allowed: Callable[[], int]
+    ) -> None:
+        """Prepare to poll. This is safe in any thread.
+
+        Args:
+            locate: Returns what to poll, with a pinned space. Called before each poll.
+            concurrency: The number of slots.
+            allowed: Returns the most deliveries that the consumer accepts now, however many slots are free.
+        """
+        self._locate = locate
+        self._concurrency = concurrency
+        self._allowed = allowed
+        self._occupying: set[LeasedMessage] = set()
+        self._vacated_for: dict[LeasedMessage, set[object]] = {}  # has every delivery until its slot is released
+        self._slot_changed = asyncio.Event()
+        self._idle = asyncio.Event()  # clear while it admits from a backlog, until every slot is occupied
+        self._idle.set()
+        self._expected = 0  # how many messages to ask for without waiting
+        self._completions: _Completions | None = None
+
+    async def next(self) -> list[LeasedMessage]:
+        """Wait for free slots and for deliveries that occupy them. Return none if the consumer accepts none.
+
+        Transient errors are retried. Others, such as AuthError and StoppedError, are raised.
+        """
+        batch = []
+        try:
+            batch = await self._next()
+            return batch
+        finally:
+            if not (batch and self._expected):
+                self._idle.set()
+
+    async def _next(self) -> list[LeasedMessage]:
+        time = asyncio.get_running_loop().time
+        while True:
+            while self._free <= 0:
+                self._idle.set()
+                self._slot_changed.clear()
+                await self._slot_changed.wait()
+            if not self._allowed():
+                return []
+            again_at = time() + (0.0 if self._expected else MIN_POLL_INTERVAL_SECONDS)
+            if batch := await retry_transient(self._poll, warn=report):
+                return self._occupy(batch)
+            await asyncio.sleep(max(again_at - time(), 0.0) * random.uniform(1.0, 1.25))
+
+    @property
+    def _free(self) -> int:
+        return self._concurrency - len(self._occupying)
+
+    async def _poll(self) -> list[LeasedMessage]:
+        source = await self._locate()
+        source = replace(source, wait_ms=min(source.wait_ms, WAIT_MS_MAX) * random.uniform(*POLL_SHARE))
+        count = max(min(self._free, self._allowed(), DELIVERIES_MAX), 1)
+        expected, self._expected = self._expected, 0
+        if expected:
+            source = replace(source, wait_ms=0)
+            self._idle.clear()
+        else:
+            self._idle.set()
+        if source.admission:
+            batch, more = await admit_many(source, count)
+            self._expected = count if more else 0
+        else:  # plain messages have no bulk operation, so the number of requests doubles while all of them succeed
+            time = asyncio.get_running_loop().time
+            began, count = time(), min(count, max(expected, 1))
+            batch = await _receive_each(source, count)
+            if len(batch) == count and (expected or time() - began < PROMPT_SECONDS):
+                self._expected = max(2 * count if expected else 1, expected)
+        if self._completions is None or self._completions.space.leases is not source.space.leases:
+            self._completions = _Completions(source.space, self._idle)  # `configure` can change the settings
+        return batch
+
+    def _occupy(self, batch: list[LeasedMessage]) -> list[LeasedMessage]:
+        count = max(self._free, 1)  # handlers that had vacated their slots may have resumed during the poll
+        withdraw_all(batch[count:])
+        for received in batch[:count]:
+            self._vacated_for[received] = set()
+            self._occupying.add(received)
+        return batch[:count]
+
+    def sender_for(self, received: LeasedMessage) -> SendCompletion:
+        """Return what sends the completion of a delivery of the latest batch together with others."""
+        assert self._completions is not None
+        return partial(self._complete, self._completions, received)
+
+    async def _complete(self, completions: _Completions, received: LeasedMessage, fields: Fields) -> Fields:
+        def on_sent() -> None:
+            if received.state is State.FINISHING:
+                self.release(received)
+
+        return await completions.send(received.message["id"], fields, on_sent)
+
+    def vacate(self, received: LeasedMessage, reason: object, vacated: bool) -> None:
+        """Add or remove a reason for which a delivery lends its slot to another."""
+        if (reasons := self._vacated_for.get(received)) is not None:
+            (reasons.add if vacated else reasons.discard)(reason)
+            (self._occupying.discard if reasons else self._occupying.add)(received)
+            self._slot_changed.set()
+
+    def release(self, received: LeasedMessage) -> None:
+        """Free a delivery's slot for good."""
+        self.vacate(received, self, True)
+        self._vacated_for.pop(received, None)
+
+    def __contains__(self, received: LeasedMessage) -> bool:
+        """Return whether a delivery's slot has yet to be released. This is safe in any thread."""
+        return received in self._vacated_for
+
+
+async def _receive_each(source: Source, count: int) -> list[LeasedMessage]:
+    """Send concurrent receive requests, which the transport coalesces. Raise an error only if none delivered."""
+    batch: list[LeasedMessage] = []
+
+    async def receive_one() -> None:
+        if (received := await receive(source)) is not None:
+            batch.append(received)
+
+    if count == 1:
+        await receive_one()
+        return batch
+    try:
+        errors = await asyncio.gather(*[receive_one() for _ in range(count)], return_exceptions=True)
+    except asyncio.CancelledError:
+        withdraw_all(batch)
+        raise
+    for error in errors:
+        if error is not None and not batch:
+            raise error
+    return batch
+
+
+@dataclass
+class _Completion:
+    message_id: str
+    fields: Mapping[str, Any]
+    encoded: bytes  # as an item of `complete-many`
+    on_sent: Callable[[], object]
+    response: asyncio.Future[Mapping[str, Any]]
+
+    def resolve(self, outcome: Mapping[str, Any] | RunstateError) -> None:
+        if self.response.done():  # the caller was cancelled
+            return
+        if isinstance(outcome, RunstateError):
+            self.response.set_exception(outcome)
+        else:
+            self.response.set_result(outcome)
+
+
+class _Completions:
+    """Sends the completions of one consumer to one pinned space, many in one request.
+
+    A completion is sent at once, unless the consumer has a completion or an admission from a backlog in flight. It then
+    waits for that response, for `HOLD_SECONDS` at most, and is sent with all that became ready in the meantime. One
+    that the cluster rejects is sent again by itself, so that it gets its own error and fails no other.
+    """
+
+    def __init__(self, space: Space, intake_idle: asyncio.Event) -> None:
+        """`intake_idle` is clear while an admission is in progress that the next one could follow at once."""
+        self.space = space
+        self._intake_idle = intake_idle
+        self._ready: list[_Completion] = []
+        self._sending = False
+
+    async def send(
+        self, message_id: str, fields: Mapping[str, Any], on_sent: Callable[[], object]
+    ) -> Mapping[str, Any]:
+        """Like `POST /messages/{messageId}/complete`. A request that `on_sent` triggers can join the same batch."""
+        encoded = encode_json({"messageId": message_id, **fields})
+        completion = _Completion(message_id, fields, encoded, on_sent, asyncio.get_running_loop().create_future())
+        self._ready.append(completion)
+        if not self._sending:
+            self._sending = True
+            private_loop().spawn(self._send_ready())
+        return await completion.response
+
+    async def _send_ready(self) -> None:
+        loop = asyncio.get_running_loop()
+        until = loop.time() + HOLD_SECONDS
+        try:
+            while self._ready:
+                if not self._intake_idle.is_set():
+                    timer = loop.call_at(until, self._intake_idle.set)
+                    await self._intake_idle.wait()
+                    timer.cancel()
+                until = loop.time() + HOLD_SECONDS
+                ready, self._ready = self._ready, []
+                sending = private_loop().spawn(self._send_all(ready))  # first, so that it precedes the admission
+                for completion in ready:
+                    completion.on_sent()
+                await asyncio.wait([sending], timeout=HOLD_SECONDS)
+        finally:
+            self._sending = False
+
+    async def _send_all(self, completions: Sequence[_Completion]) -> None:
+        try:
+            pending, singles = completions, list[_Completion]()
+            while len(pending) > 1:
+                handled, rejected = await self._send_prefix(pending)
+                pending, singles = pending[handled:], singles + rejected
+            singles += pending
+            if len(singles) == 1:  # without another task, so that it is sent in this iteration of the loop
+                await self._send_one(singles[0])
+            else:
+                await asyncio.gather(*map(self._send_one, singles))
+        finally:
+            for completion in completions:
+                completion.response.cancel()  # no caller waits forever if this task ends early
+
+    async def _send_prefix(self, pending: Sequence[_Completion]) -> tuple[int, list[_Completion]]:
+        """Send one request. Return the number of completions that it handled, and those of them that were rejected."""
+        encoded = [completion.encoded for completion in pending]
+        count = prefix_length(encoded, REQUEST_BYTES)
+        body = array_body("messages", encoded[:count])
+        try:
+            reply = await self.space.request("POST", "/messages/complete-many", body, busy_until=0.0)  # singles wait
+        except UnavailableError as error:
+            for completion in pending:
+                completion.resolve(copy.copy(error))
+            return len(pending), []
+        except RunstateError:
+            return count, list(pending[:count])
+        rejected = []
+        for completion, result in zip(pending, reply.body["messages"], strict=False):
+            if "errorCode" in result:
+                rejected.append(completion)
+            else:
+                completion.resolve(result)
+        return len(reply.body["messages"]), rejected
+
+    async def _send_one(self, completion: _Completion) -> None:
+        path = f"/messages/{quote_segment(completion.message_id)}/complete"
+        try:
+            completion.resolve((await self.space.request("POST", path, completion.fields)).body)
+        except RunstateError as error:
+            completion.resolve(error)

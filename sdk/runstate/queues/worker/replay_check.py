@@ -27,8 +27,7 @@ from runstate.durable.state.routines import CheckMode, Execution
 from runstate.errors import DivergedError, NotFoundError
 from runstate.queues.jobs.job_steps import requiring_content
 from runstate.queues.queue import Queue
-from runstate.queues.worker.django import call_and_close
-from runstate.queues.worker.handlers import await_handler, call_handler
+from runstate.queues.worker.handlers import await_handler, call_and_close, call_handler
 from runstate.runs.run import USE, Run, Use, run_info
 
 PROGRESS_SECONDS = 5

@@ -6,7 +6,6 @@
  * workers can use different languages.
  */
 
-import { randomUUID } from 'node:crypto';
 import {
   type Abortable,
   checkCount,
@@ -20,41 +19,34 @@ import {
 } from '../config/arguments.js';
 import { outageGraceMs } from '../config/config.js';
 import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../core/resources/declarations.js';
-import { retryWhileBusy } from '../core/session/batch.js';
 import type { Space } from '../core/session/space.js';
 import type { AnyFunction } from '../core/work/call-tracking.js';
-import { callingJob, currentJob, duringAttempt } from '../core/work/job-context.js';
+import { currentJob, duringAttempt } from '../core/work/job-context.js';
 import { interruptible } from '../core/work/regions.js';
-import { traceSend } from '../core/work/tracing.js';
-import { writePrepared } from '../durable/engine/stored-values.js';
 import type { ExecutionSettings } from '../durable/state/routines.js';
 import { toolPattern } from '../durable/warnings.js';
 import { ConfigError, StoppedError } from '../errors.js';
 import { checkFunction } from '../limits/calls/wrapper.js';
 import { type RequirementOptions, Requirements } from '../limits/requirements.js';
-import { sendJobAsStep } from '../runs/implicit-steps.js';
 import { currentRun, followsUse, Run } from '../runs/run.js';
 import { parseChoice, type StreamContent } from '../streams/choices.js';
-import { type Failure, HOOKS_RUN } from './failures.js';
+import { type Failure, hookAgent, HOOKS_RUN, type REFUSED_OPTIONS } from './failures.js';
 import { gather, type GatherOptions } from './gather/gather.js';
-import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
-import { checkSendKey, KeyChoice, type Submitted } from './sending.js';
-import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } from './jobs/failed-jobs.js';
+import { Job, type Question, questionOf, type ResultOptions, type TaskFailedError } from './jobs/job.js';
 import {
-  type Address,
-  Job,
-  jobFields,
-  type Question,
-  questionOf,
-  type ResultOptions,
-  type TaskFailedError,
-} from './jobs/job.js';
+  type FailedOptions,
+  listFailed,
+  listWaiting,
+  retryFailed,
+  type RetryFailedOptions,
+  type WaitingJob,
+  type WaitingOptions,
+} from './jobs/listings.js';
 import { listQuestions, type QuestionsOptions } from './jobs/question-rows.js';
-import { listWaiting, type WaitingJob, type WaitingOptions } from './jobs/listings.js';
 import { type RunOf, Within } from './jobs/within.js';
-import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
-import { type RetryOptions, RetryPolicy } from './retries.js';
+import { JOB_OPTIONS, type JobOptions, JobSettings, type RetryOptions, RetryPolicy } from './options.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
+import { type Address, sendJob, type SendOptions } from './sending.js';
 
 const REPLAY_SECONDS = 30;
 const KEPT_AFTER_TTL_MS = 15 * 60_000; // for which the cluster keeps a job whose TTL has passed
@@ -175,19 +167,6 @@ export interface AgentOptions<I = unknown, R = unknown> extends Omit<QueueOption
   outageGrace?: Duration | undefined;
 }
 
-/** `priority` and `delay` have no effect on a job that already exists. */
-export interface SendOptions extends Abortable {
-  /**
-   * Names the request, such as by the ID of an order or a message. In one run, one key is one job. Pass it if the request
-   * can repeat.
-   */
-  key?: string | number | bigint | undefined;
-  /** From -1,000,000 to 1,000,000. Jobs with a higher priority start first. Defaults to 0. */
-  priority?: number | undefined;
-  /** How long to wait before the job can start. */
-  delay?: Duration | undefined;
-}
-
 /** A job queue. Call it to send a job and wait for the result. */
 export interface Queue<I = unknown, R = unknown> {
   /** Sends a job and waits for its result. The errors are those of `send` and `Job.result`. */
@@ -291,9 +270,6 @@ export interface Queue<I = unknown, R = unknown> {
   /** The queue of its `onFailure` hook. Its `failed` and `retryFailed` cover the hook's jobs. */
   readonly hook: Queue<string> | undefined;
 }
-
-/** The result of a `send` step. It has the job's key if that is not the key of the request. */
-type Sent = [taskId: string, mailboxId: string, taskKey?: string];
 
 /** The validated definition of a queue. `run` is that of its client, which its workers serve. */
 export class QueueDefinition {
@@ -438,60 +414,6 @@ export class QueueDefinition {
       }
     });
   }
-
-  async send(input: unknown, { key, priority, delay, signal }: SendOptions): Promise<Job> {
-    const request = this.jobs.request(this.run.space, input, key == null ? undefined : checkSendKey(key));
-    const space = this.run.space.pin();
-    checkPriority(priority);
-    const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
-    let hadFailed = false;
-    const hasKey = key != null || this.sharesEqualInputs;
-    const choice = hasKey ? undefined : new KeyChoice(request.taskKey, followsUse(this.run));
-    const submit = (address: Address, submissionId: string | undefined, taskKey: string): Promise<Submitted> =>
-      traceSend(this.name, async (trace, span) => {
-        const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
-        const fields = jobFields(request, address, callingJob(space), trace);
-        const body = {
-          ...fields,
-          taskKey,
-          ttlMs,
-          submissionId,
-          scopeId,
-          mailboxId,
-          priority,
-          ...(ms > 0 && { delayMs: Math.ceil(ms) }),
-        };
-        const submitted = await retryWhileBusy(
-          space,
-          (options) => space.call('POST /tasks', { body, ...options }),
-          signal,
-        );
-        span.set({ 'messaging.message.id': submitted.taskId });
-        return { ...submitted, taskKey };
-      });
-    const send = async (address: Address, run: Run, stepId: string | undefined): Promise<Sent> => {
-      await writePrepared(space, request.input, signal);
-      // A resent request may find that its job has ended, and the queue may have a TTL that this definition lacks.
-      const needsId = (this.jobs.ttlMs ?? request.keyedBy) !== undefined || (await run.info()).key !== undefined;
-      const submitAs = submit.bind(undefined, address, needsId ? (stepId ?? randomUUID()) : undefined);
-      const job = await (choice?.submit(submitAs, run, stepId, signal) ?? submitAs(request.taskKey));
-      hadFailed = job.state === 'FAILED' && !job.created;
-      const { mailboxId } = address;
-      return job.taskKey === request.taskKey ? [job.taskId, mailboxId] : [job.taskId, mailboxId, job.taskKey];
-    };
-    // If an import has not moved the job, only the history can have its result.
-    const find = async ({ scopeId, mailboxId }: Address, [oldId, , taskKey = request.taskKey]: Sent): Promise<Sent> => {
-      const { tasks } = await space.call('GET /tasks', { query: { scopeId, mailboxId, taskKey }, signal });
-      return [tasks[0]?.id ?? `tsk_not_imported_${oldId}`, mailboxId];
-    };
-    const [taskId, mailboxId] = await sendJobAsStep<Sent>(`send:${this.name}`, request.taskKey, {
-      run: currentRun(this.run),
-      signal,
-      send: (run, stepId) => this.submitting(signal, (address) => send(address, run, stepId), run),
-      find: (run, sent) => this.submitting(signal, (address) => find(address, sent), run),
-    });
-    return new Job(space, taskId, { id: mailboxId }, hadFailed);
-  }
 }
 
 /** Returns the options of the durable queue that an agent is. */
@@ -575,12 +497,12 @@ export function queue(
   const call = async (input: unknown, given?: ResultOptions): Promise<unknown> => {
     const wait = checkOptions(orNone(given), ['timeout', 'signal'], `queue '${name}'`);
     timeoutMs(wait.timeout); // an invalid timeout must not send the job
-    const send = (signal: AbortSignal | undefined): Promise<Job> => definition.send(input, { signal });
+    const send = (signal: AbortSignal | undefined): Promise<Job> => sendJob(definition, input, { signal });
     return (await interruptible(() => duringAttempt(wait.signal, send))).result(wait);
   };
   const created: Queue = Object.assign(Object.defineProperty(call, 'name', { value: name }), {
     send: async (input: unknown, given?: SendOptions) =>
-      definition.send(input, checkOptions(orNone(given), ['key', 'priority', 'delay', 'signal'], 'send')),
+      sendJob(definition, input, checkOptions(orNone(given), ['key', 'priority', 'delay', 'signal'], 'send')),
     gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
     job(id: string, given?: unknown) {
       if (typeof id !== 'string' || id === '') {

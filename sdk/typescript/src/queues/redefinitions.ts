@@ -6,8 +6,8 @@ import type { Session } from '../core/session/session.js';
 import { failingJob } from '../durable/state/routines.js';
 import { ConfigError } from '../errors.js';
 import { define, type Definition } from '../limits/once/call-keys.js';
-import type { Address } from './jobs/job.js';
 import { definitionOf, type Queue, type QueueDefinition } from './queue.js';
+import type { Address } from './sending.js';
 
 const withHandlers = new WeakMap<Session, QueueDefinition[]>();
 /** Where each handler was defined, until a worker that serves it has stopped. */

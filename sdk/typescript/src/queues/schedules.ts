@@ -4,8 +4,8 @@ import { type Abortable, checkName, checkOptions, type Duration, durationMs, sho
 import { writePrepared } from '../durable/engine/stored-values.js';
 import { ConfigError } from '../errors.js';
 import { currentRun, type Run } from '../runs/run.js';
-import type { Address } from './jobs/job.js';
 import type { JobSettings } from './options.js';
+import type { Address } from './sending.js';
 
 /** Pass either `cron` or `every`. */
 export interface ScheduleOptions<I = unknown> extends Abortable {

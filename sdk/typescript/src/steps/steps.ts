@@ -31,7 +31,7 @@ import { declareTool } from '../durable/warnings.js';
 import { ConfigError, NonRetryableError } from '../errors.js';
 import { checkFunction, keyArguments } from '../limits/calls/wrapper.js';
 import { TaskFailedError } from '../queues/jobs/job.js';
-import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
+import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/options.js';
 import { refuseWait, warnIfUnrecorded } from '../runs/owners.js';
 import { unstreamed } from '../streams/choices.js';
 

@@ -16,7 +16,7 @@ import {
 import { canonicalJson, checkKey, hashArguments } from '../../dist/core/identity/keys.js';
 import { NotJson, parse, stringify } from '../../dist/core/runtime/json.js';
 import { formatAmount, parseAmount } from '../../dist/core/runtime/money.js';
-import { parseBackoff } from '../../dist/queues/retries.js';
+import { parseBackoff } from '../../dist/queues/options.js';
 import { cases } from '../support/fixtures.js';
 
 const configError = (message) => ({ name: 'ConfigError', message });

@@ -2,7 +2,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, NonRetryableError, Runstate, StoppedError, TaskFailedError } from 'runstate-cluster-sdk';
-import { RetryPolicy } from '../../dist/queues/retries.js';
+import { RetryPolicy } from '../../dist/queues/options.js';
 import { deferred, eventually, HANG_SECONDS, range } from '../support/server.js';
 import { forever, start } from './helpers.js';
 

@@ -142,7 +142,7 @@ def test_a_consumer_that_is_cancelled_before_a_response_leaves_no_lease(
     if during == "/renew":  # as after a long poll that waited for a third of the lease
         monkeypatch.setattr(deliveries, "is_due", lambda lease: True)
         monkeypatch.setattr(lease_renewer, "is_due", lambda lease: True)
-    monkeypatch.setattr("runstate.queues.worker.intake.PROMPT_SECONDS", 60)
+    monkeypatch.setattr("runstate.queues.worker.consumer.PROMPT_SECONDS", 60)
     applied = threading.Event()
 
     async def withhold(operations: list[Operation]) -> None:

@@ -10,7 +10,7 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import CursorExpiredError, NotFoundError, RunEvent, Runstate
-from runstate.queues.jobs import job_events
+from runstate.queues.jobs import job_status
 from runstate.testing import Server
 from tests.sdk.queues.bulk.conftest import Traffic
 
@@ -118,9 +118,9 @@ def test_a_stream_reads_its_job_again_after_several_empty_long_polls(
         return {"events": [], "nextCursor": cursor}
 
     polls: list[str] = []
-    monkeypatch.setattr(job_events, "next_page", time_out)
+    monkeypatch.setattr(job_status, "next_page", time_out)
     assert steps(worker.job.events()) == []
-    assert (len(traffic.to(worker.job.id)), len(polls)) == (2, job_events.EMPTY_POLLS_MAX)
+    assert (len(traffic.to(worker.job.id)), len(polls)) == (2, job_status.EMPTY_POLLS_MAX)
 
 
 def test_a_late_stream_starts_with_the_latest_dropped_event(worker: Worker) -> None:

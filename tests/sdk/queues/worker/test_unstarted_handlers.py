@@ -11,7 +11,6 @@ import pytest
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import BudgetExceededError, NotFoundError, Runstate
 from runstate._core.work.call_tracking import never_started
-from runstate.queues.worker import refusals
 from runstate.testing import server
 
 pytestmark = pytest.mark.slow
@@ -70,7 +69,7 @@ def worker(rs: Runstate, request: pytest.FixtureRequest) -> Worker:
 def test_a_refused_job_is_retried_after_growing_pauses(
     rs: Runstate, worker: Worker, verb: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(refusals, "FIRST_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr("runstate.queues.worker.consumer.FIRST_PAUSE_SECONDS", 0.01)
     rs.setup(slots={"gpu": {"max": 1}})
     run = rs.scopes.create()
     money, slot = run.budget("llm").reserve(amount=1), run.pool("gpu").acquire()

@@ -7,12 +7,14 @@
  * A named call also replaces the members that can be reopened, but only if the other results do not decide its `need`.
  */
 
+import { createHash } from 'node:crypto';
 import { now, startTimer } from '../../core/runtime/clock.js';
 import { debug } from '../../core/runtime/log.js';
 import { createOrUndo, sendWithRetries } from '../../core/session/background-retry.js';
 import { retryWhileBusy, sendBatch, sendInBulk } from '../../core/session/batch.js';
 import type { Space } from '../../core/session/space.js';
 import {
+  type BodyOf,
   type Operation,
   operation,
   type RequestParts,
@@ -31,10 +33,8 @@ import { block } from '../../durable/other-jobs/job-waits.js';
 import { type Target, TARGETS_MAX } from '../../durable/state/attempt-end.js';
 import type { JobWait } from '../../durable/state/routines.js';
 import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedError } from '../../errors.js';
-import { type Address, jobFields } from '../jobs/job.js';
 import type { JobRequest } from '../options.js';
-import { byEnd, joinNamedGroup } from './named-group.js';
-import { failedAfterResuming, retryTimes } from './resumed-members.js';
+import { type Address, jobFields } from '../sending.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
 const MAX_SINGLE_READS = 10; // more members than this, or all of them, are read by listing the group's tasks
@@ -43,6 +43,15 @@ const MAX_REOPENS = 32; // concurrent ones, which the transport combines into on
 const RUN_ENDED = 'scope_cancelled';
 const UNNEEDED = 'group_finalized';
 const EVENT_TYPES = 'task.succeeded,task.failed,task.cancelled,task.expired,group.finalized';
+const DIFFERENCES: Record<string, string> = {
+  mailboxId: 'another queue',
+  condition: 'another need',
+  threshold: 'another need',
+  expectedMembers: 'other inputs',
+  fingerprint: 'other inputs',
+};
+/** No failure is older than this. Without any time, the cluster would use that of the reopening. */
+const NO_RETRY = '1970-01-01T00:00:00.000Z';
 
 /** One job, and the positions of the inputs that share it. */
 export interface Member {
@@ -449,4 +458,103 @@ export class GatherGroup {
     const cancelTimer = wait.isResumed ? startTimer(wait.expiresAt - now(), timeOut) : undefined;
     return block(wait, targets ?? this.#wakeTargets(), poll).finally(cancelTimer);
   }
+}
+
+// The callers of a named group must agree on its inputs and on the order of its results, in both SDKs.
+
+/** Creates the group, or returns the existing one. An abort undoes nothing, because other callers may have joined. */
+async function joinNamedGroup(
+  space: Space,
+  fields: BodyOf<'POST /task-groups'> & { name: string },
+  jobs: readonly JobRequest[],
+  signal: AbortSignal,
+): Promise<Wire<'GroupCreated'>> {
+  const caller = callingJob(space);
+  const owner = caller?.originId === undefined ? undefined : { ownerKey: caller.taskKey, ownerId: caller.originId };
+  const ownerOnly = caller && !caller.origin.sharesNamedGathers;
+  const body = { ...fields, ...owner, ownerOnly, fingerprint: fingerprint(jobs) };
+  try {
+    return await space.call('POST /task-groups', { body, signal });
+  } catch (error) {
+    if (!(error instanceof ConflictError && 'differs' in error.details)) throw error;
+    const differs = error.details.differs as string[];
+    // Keys include the queue's name, so another queue always changes the fingerprint too.
+    const causes = new Set(
+      (differs.includes('mailboxId') ? ['mailboxId'] : differs).map((field) => DIFFERENCES[field]),
+    );
+    throw new ConflictError(
+      `gather '${fields.name}' already exists in this run with ${[...causes].join(' and ')}; ` +
+        'repeat the first call to rejoin it, or use another name',
+      error,
+    );
+  }
+}
+
+/** The keys are distinct. They are sorted as UTF-8, whose order differs from that of JavaScript's strings. */
+function fingerprint(jobs: readonly JobRequest[]): string {
+  const keys = jobs.map(({ taskKey }) => Buffer.from(taskKey)).sort((a, b) => a.compare(b));
+  return createHash('sha256').update(keys.join('\n')).digest('hex');
+}
+
+/** Returns when a job has ended. A cancellation that the cluster has not recorded yet comes last. */
+export function endTime({ endedAt }: Task): number {
+  return endedAt === undefined ? Number.MAX_SAFE_INTEGER : Date.parse(endedAt);
+}
+
+/** Orders jobs by their end, then by ID. */
+function byEnd(a: Task, b: Task): number {
+  return endTime(a) - endTime(b) || (a.id < b.id ? -1 : 1);
+}
+
+type Lead = Pick<Task, 'retriedAt' | 'retryOf'>;
+type Read = (taskId: string) => Promise<Task>;
+
+/** Returns whether a member has failed without having worked for its lead's retry. */
+function failedAfterResuming(member: Task, retriedAt = NO_RETRY): boolean {
+  return member.state === 'FAILED' && member.resent === true && member.retriedAt! < retriedAt;
+}
+
+/**
+ * Returns the `retriedAt` with which to reopen each member of a durable job's own `gather`, by its ID.
+ *
+ * A member that was cancelled with its lead is *resumed*, and behaves as if it had kept running. It does not get the time
+ * of the lead's retry, or it would reopen the failures that it has already gone on without, and could change a result that
+ * a person has approved. If it then fails, the retry reaches it, as it reaches any older job that fails late.
+ */
+async function retryTimes(
+  lead: Lead,
+  members: readonly Task[],
+  read: Read,
+  hasNeed: boolean,
+): Promise<Map<string, string>> {
+  const { retriedAt = NO_RETRY } = lead;
+  // A call that misses a numeric `need` cancels its other members too. The retry of its failed lead reaches those.
+  const mayBeUnneeded = ({ state, endedAt = retriedAt }: Task): boolean =>
+    hasNeed && state === 'CANCELLED' && endedAt < retriedAt;
+  const cancellations = members.some(mayBeUnneeded) ? await cancellationTimes(lead, read) : [];
+  const retryTime = (member: Task): string => {
+    if (member.state === 'FAILED') {
+      // The cluster reopens only a job that is older than this time.
+      return new Date(Math.max(Date.parse(retriedAt), Date.parse(member.createdAt) + 1)).toISOString();
+    }
+    const isResumed =
+      !mayBeUnneeded(member) || cancellations.some((at) => member.createdAt <= at && at <= member.endedAt!);
+    return isResumed ? (member.retriedAt ?? NO_RETRY) : retriedAt;
+  };
+  return new Map(members.map((member) => [member.id, retryTime(member)]));
+}
+
+/** Returns when earlier generations of the lead were cancelled, as far as they have not been purged. */
+async function cancellationTimes({ retryOf }: Lead, read: Read): Promise<string[]> {
+  const times: string[] = [];
+  try {
+    while (retryOf !== undefined) {
+      const earlier = await read(retryOf);
+      if (earlier.state === 'CANCELLED') times.push(earlier.endedAt!);
+      retryOf = earlier.retryOf;
+    }
+  } catch (error) {
+    if (!(error instanceof NotFoundError)) throw error;
+  }
+  return times;
 }

@@ -1,7 +1,20 @@
-/** The status of a job, which `Job.status`, `Job.wake` and `Job.cancel` return. */
+/**
+ * The progress of a job: its status, and the stream of the events that its handler emits.
+ *
+ * The stream reads the job, and then watches its events. If the job ends later, the cluster's event for that arrives too,
+ * so the job is read again only after that event, or after the cursor has expired. A job can also be deleted without an
+ * event, which a read after every `EMPTY_POLLS_MAX` empty long polls detects.
+ *
+ * A space drops its oldest events, but a job keeps its latest one. The stream yields that copy once it has passed the
+ * event's position without finding it. The cluster does not know which of a job's events it has dropped, so the stream
+ * warns if it has dropped any and the caller lacks the latest one.
+ */
 
-import type { Task } from '../../core/waits/tasks.js';
-import { runEvent, type RunEvent } from '../../runs/events.js';
+import type { Space } from '../../core/session/space.js';
+import { HOLD_MS } from '../../core/waits/long-poll.js';
+import { isUnfinished, type Task } from '../../core/waits/tasks.js';
+import { CursorExpiredError } from '../../errors.js';
+import { type EventPage, runEvent, type RunEvent, warnOfGap } from '../../runs/events.js';
 
 const STATES = {
   PENDING: 'waiting',
@@ -11,6 +24,8 @@ const STATES = {
   CANCELLED: 'cancelled',
   EXPIRED: 'expired',
 } as const;
+const END_EVENTS = new Set(['task.succeeded', 'task.failed', 'task.cancelled', 'task.expired']);
+const EMPTY_POLLS_MAX = 10;
 
 /** The messages and other jobs that a job waits for. */
 export interface WaitsFor {
@@ -52,12 +67,6 @@ export interface JobStatus {
   readonly firstId?: string;
 }
 
-/** Returns why a failed job has failed. */
-export function failureText({ outcomeReason = 'failed', lastError }: Task): string {
-  if (outcomeReason === 'attempts_exhausted' && lastError) return `no attempts are left; last error: ${lastError}`;
-  return outcomeReason.replace(/^(handler_error|budget_refused): /, '');
-}
-
 export function jobStatus(task: Task): JobStatus {
   const { id, state, attempt, partition = null, delayedUntil, lastError, outcomeReason, lastEvent } = task;
   const status: JobStatus = {
@@ -82,6 +91,12 @@ export function jobStatus(task: Task): JobStatus {
   });
 }
 
+/** Returns why a failed job has failed. */
+export function failureText({ outcomeReason = 'failed', lastError }: Task): string {
+  if (outcomeReason === 'attempts_exhausted' && lastError) return `no attempts are left; last error: ${lastError}`;
+  return outcomeReason.replace(/^(handler_error|budget_refused): /, '');
+}
+
 function parseWaits({ messages, tasks, groups }: NonNullable<Task['waitsFor']>): WaitsFor {
   const deadlines = messages.flatMap(({ until }) => (until === null ? [] : [Date.parse(until)]));
   return {
@@ -89,4 +104,79 @@ function parseWaits({ messages, tasks, groups }: NonNullable<Task['waitsFor']>):
     until: deadlines.length === 0 ? null : new Date(Math.min(...deadlines)),
     jobs: groups.reduce((sum, { pending }) => sum + pending, tasks.length),
   };
+}
+
+/** How far a stream has read. */
+export interface Position {
+  /** Where the next page starts, or `undefined` for the oldest retained event. */
+  cursor: string | undefined;
+  /** The ID up to which the caller has the events. IDs sort in the order of their events. */
+  yielded: string;
+  /** The generation that the cursor belongs to. Empty while the cursor is the caller's own. */
+  jobId: string;
+  /** Whether that generation is known not to have ended before the cursor. */
+  unfinished: boolean;
+  /** The long polls that have timed out since the job was read. */
+  emptyPolls: number;
+  /** Whether the stream has warned of dropped events. */
+  warned: boolean;
+}
+
+/** Returns the start of a stream, from the `after` option of `events`. */
+export function positionAfter(after: string | undefined): Position {
+  const cursor = after === 'start' ? undefined : after;
+  return { cursor, yielded: cursor ?? '', jobId: '', unfinished: false, emptyPolls: 0, warned: false };
+}
+
+/** Returns the handler's next events, unless the job has ended and has no more. `read` returns its latest generation. */
+export async function nextJobPage(
+  space: Space,
+  read: (signal: AbortSignal | undefined) => Promise<Task>,
+  from: Position,
+  signal: AbortSignal | undefined,
+): Promise<{ events: RunEvent[]; next: Position } | undefined> {
+  const [{ yielded }, resuming] = [from, from.jobId === '' && from.cursor !== undefined];
+  let at = from;
+  let latest: RunEvent | null = null;
+  if (!at.unfinished) {
+    const task = await read(signal);
+    const unfinished = isUnfinished(task);
+    latest = jobStatus(task).event;
+    if (!unfinished && !resuming && (latest === null || latest.id <= yielded)) return undefined;
+    // The cursor of an earlier generation can be past the first events of this one.
+    const cursor = resuming || at.jobId === task.id ? at.cursor : undefined;
+    at = { ...at, cursor, jobId: task.id, unfinished, emptyPolls: 0 };
+  }
+  let page: EventPage;
+  try {
+    page = await fetchPage(space, at, signal);
+  } catch (error) {
+    if (!(error instanceof CursorExpiredError) || (resuming && latest?.id !== yielded)) throw error;
+    return { events: [], next: { ...at, cursor: undefined, unfinished: false } };
+  }
+  // Only a page without a cursor is incomplete: the first of a generation, or the one after a cursor has expired.
+  if (page.incomplete && latest && latest.id > yielded && !at.warned) {
+    warnOfGap(space, `job ${at.jobId}`);
+    at = { ...at, warned: true };
+  }
+  const events = page.events
+    .filter(({ type, eventId }) => !type.includes('.') && eventId > yielded)
+    .map((event) => runEvent({ ...event, payload: event.payload as Record<string, unknown> }));
+  if (latest && latest.id > yielded && latest.id <= page.nextCursor && !events.some(({ id }) => id === latest.id)) {
+    events.unshift(latest); // it was dropped, so it precedes every retained event
+  }
+  const emptyPolls = at.emptyPolls + Number(at.cursor !== undefined && page.events.length === 0 && !page.more);
+  const unfinished =
+    at.unfinished && emptyPolls < EMPTY_POLLS_MAX && !page.events.some(({ type }) => END_EVENTS.has(type));
+  return {
+    events,
+    next: { ...at, cursor: page.nextCursor, yielded: events.at(-1)?.id ?? yielded, unfinished, emptyPolls },
+  };
+}
+
+function fetchPage(space: Space, at: Position, signal: AbortSignal | undefined): Promise<EventPage> {
+  const query = { aggregate: `task:${at.jobId}`, cursor: at.cursor };
+  return at.unfinished && at.cursor !== undefined
+    ? space.call('GET /watch', { query: { ...query, waitSeconds: HOLD_MS / 1000 }, holdMs: HOLD_MS, signal })
+    : space.call('GET /events', { query, signal });
 }

@@ -18,7 +18,6 @@ import type { ResourceRef } from '../../core/resources/lookup.js';
 import { now } from '../../core/runtime/clock.js';
 import { retryWhileBusy } from '../../core/session/batch.js';
 import { isSameSpace, type Space } from '../../core/session/space.js';
-import type { BodyOf, Wire } from '../../core/transport/routes.js';
 import { isReference, pack, type Packed, unescaped, unpack } from '../../core/values/payloads.js';
 import { waiting } from '../../core/waits/deadlocks.js';
 import { retryTransient, type Wait } from '../../core/waits/long-poll.js';
@@ -32,9 +31,8 @@ import {
   waitForUndo,
 } from '../../core/waits/tasks.js';
 import { isOwnSignal } from '../../core/work/context.js';
-import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../../core/work/job-context.js';
+import { callingJob, duringAttempt, waitingForQueue } from '../../core/work/job-context.js';
 import { interruptible } from '../../core/work/regions.js';
-import type { TraceFields } from '../../core/work/tracing.js';
 import { writePrepared } from '../../durable/engine/stored-values.js';
 import { watchingOwnTimer } from '../../durable/other-jobs/job-waits.js';
 import { type Child, endingOf } from '../../durable/other-jobs/recorded-call.js';
@@ -42,6 +40,7 @@ import { type JobWait, routines } from '../../durable/state/routines.js';
 import type { QuestionFields } from '../../durable/waits.js';
 import {
   ConfigError,
+  ConflictError,
   type ErrorFields,
   NotFoundError,
   RunstateError,
@@ -51,47 +50,12 @@ import {
 import { checkAfter, type EventsOptions, type RunEvent } from '../../runs/events.js';
 import { sendAsStep } from '../../runs/implicit-steps.js';
 import { usedRun } from '../../runs/run.js';
-import { unstreamed } from '../../streams/choices.js';
 import { EXTRAS, extrasOf, iterate, type Piece, type StreamOptions } from '../../streams/pieces.js';
 import { checkCursor, type Extra, Subscription } from '../../streams/subscriptions.js';
-import type { JobRequest } from '../options.js';
-import { nextJobPage, positionAfter } from './job-events.js';
-import { failureText, jobStatus, type JobStatus } from './job-status.js';
+import { failureText, jobStatus, type JobStatus, nextJobPage, positionAfter } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
-import { offerMessage } from './offers.js';
 import { type AnswerOptions, listQuestions, type QuestionRow, type QuestionsOptions } from './question-rows.js';
 import type { Within } from './within.js';
-
-/** The destination of a queue's jobs, and the resources that each requires. */
-export interface Address {
-  scopeId: string;
-  mailboxId: string;
-  requirements: Wire<'Requirements'> | undefined;
-  /** Whether the queue has its own `retryDelaySeconds`. */
-  hasRetryDelay: boolean;
-  /** Whether an update of the queue has replaced the requirements that this program declares. */
-  requirementsReplaced: boolean;
-  /** Set if the jobs are sent under `use`, so that their handlers work in this run. */
-  useRun: true | undefined;
-}
-
-/** Returns the request fields of a job. */
-export function jobFields(
-  job: JobRequest,
-  { requirements, useRun }: Address,
-  sender: JobContext | undefined,
-  trace: TraceFields,
-): BodyOf<'POST /task-groups/{groupId}/tasks'> {
-  return {
-    ...job,
-    requirements,
-    useRun,
-    parentId: sender?.taskId,
-    unstreamed: unstreamed.getStore(),
-    retriedAt: sender?.retriedAt,
-    ...trace,
-  };
-}
 
 export interface StepsOptions extends Abortable {
   /** Whether to add each one's reply, result, error or message. This needs the permission `content`. */
@@ -322,7 +286,15 @@ export class Job<R = unknown> {
       if (this.#within) await this.#mailboxId(signal); // here, a deleted job must not differ from another run's
       await writePrepared(space, packed.sent, signal);
       const queue = 'name' in this.#queue ? this.#queue.name : undefined;
-      return offerMessage(space, this.id, { topic, data: packed.sent, key: key ?? defaultKey, queue }, signal);
+      const body = { topic, data: packed.sent, key: key ?? defaultKey, queue, offer: true };
+      try {
+        await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
+        return true;
+      } catch (error) {
+        if (error instanceof NotFoundError && !('otherQueue' in error.details)) return false;
+        if (error instanceof ConflictError && 'reason' in error.details) return false; // it has ended, or closed the topic
+        throw error;
+      }
     };
     return sendAsStep(`offer:${topic}`, { topic, data: packed.data, key }, offer, this.#firstId);
   }

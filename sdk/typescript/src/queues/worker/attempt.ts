@@ -1,5 +1,8 @@
 /**
- * One attempt at a job: renews its lease while the handler runs, then charges its budgets and records the result.
+ * The life of a job: one attempt, from its admission to its outcome.
+ *
+ * `#handle` runs the handler. Before it, `#begin` opens the bills and the history. After it, `#record` stores the result, or
+ * `#fail` returns the job to its queue or fails it.
  *
  * If the handler throws or exceeds its time limit, the job is retried after a delay. It fails without a retry if the
  * error is final or the result cannot be stored. The budget is charged whether or not the result is recorded.
@@ -13,7 +16,7 @@ import { minorToDecimal, parseAmount } from '../../core/runtime/money.js';
 import { abortable, LinkedController, onAbort } from '../../core/runtime/signals.js';
 import type { Wire } from '../../core/transport/routes.js';
 import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../../core/values/payloads.js';
-import { type CallTracker, abortsWork } from '../../core/work/call-tracking.js';
+import { abortsWork, type CallTracker } from '../../core/work/call-tracking.js';
 import { Bill } from '../../core/work/charges.js';
 import { HookHold, type LeasedMessage } from '../../core/work/deliveries.js';
 import type { JobContext } from '../../core/work/job-context.js';
@@ -31,8 +34,8 @@ import { runCall } from '../../limits/calls/wrapper.js';
 import type { BudgetRequirement } from '../../limits/requirements.js';
 import { Charge, reserveForCall } from '../../limits/reservations.js';
 import type { Run } from '../../runs/run.js';
-import type { Address } from '../jobs/job.js';
 import type { QueueDefinition } from '../queue.js';
+import type { Address } from '../sending.js';
 import { resultCheck } from './replay-check.js';
 
 const OUTCOMES: Record<string, string> = { PENDING: ' and will be retried', FAILED: ' and will not be retried' };
@@ -81,7 +84,9 @@ export class Attempt {
   }
 
   async #handle(isStopping: () => boolean, checkReplay: boolean): Promise<void> {
-    const [{ handler, retries, durable: settings }, { message }, call] = [this.#queue, this.#received, this.#call];
+    const { handler, retries, durable: settings } = this.#queue;
+    const { message } = this.#received;
+    const call = this.#call;
     const isListed = (error: unknown): boolean => this.#isListed(error);
     const backoffMs = (): number => retries.delayMs(message.attempt, false)!;
     const { build } = this.#received.space.connection.config;
@@ -237,7 +242,8 @@ export class Attempt {
 
   /** Logs a failed attempt. Only the last has a stack, and not for a routine error: a timeout or a budget's refusal. */
   async #report(error: unknown, isRoutine: boolean): Promise<void> {
-    const [{ space, message, description, state = '' }, queue] = [this.#received, this.#queue.name];
+    const { space, message, description, state = '' } = this.#received;
+    const queue = this.#queue.name;
     const { taskId: jobId = '', attempt } = message;
     if (this.#received.isDeclined) {
       return space.session.warn(

@@ -2,20 +2,19 @@
 
 import { checkCount, checkOptions, type Duration, timeoutMs } from '../../config/arguments.js';
 import { checkDeclarations } from '../../core/resources/declarations.js';
-import { LinkedController, withController } from '../../core/runtime/signals.js';
+import { LinkedController, onAbort, withController } from '../../core/runtime/signals.js';
 import type { Session } from '../../core/session/session.js';
 import { HOLD_MS } from '../../core/waits/long-poll.js';
+import type { LeasedMessage } from '../../core/work/deliveries.js';
 import { loadTracing } from '../../core/work/tracing.js';
 import { FORMAT } from '../../durable/history/rules.js';
 import { StoppedError } from '../../errors.js';
-import { currentRun, followsUse, outsideUse, type Run } from '../../runs/run.js';
-import type { Address } from '../jobs/job.js';
+import { currentRun, followsUse, outsideUse, Run, usedRun } from '../../runs/run.js';
 import type { Queue, QueueDefinition } from '../queue.js';
 import { chooseQueues, ServedQueue } from '../redefinitions.js';
+import type { Address } from '../sending.js';
 import { Attempt } from './attempt.js';
-import { Consumer, type ConsumerSettings, StopRequest } from './consumer.js';
-import { JobRuns } from './job-runs.js';
-import { receive } from './receive.js';
+import { Consumer, type ConsumerSettings, receive, StopRequest } from './consumer.js';
 
 export interface ServeOptions {
   /**
@@ -78,20 +77,6 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
     for (const outcome of outcomes) if (outcome.status === 'rejected') throw outcome.reason;
   };
   await outsideUse(() => withController([options.signal], work));
-}
-
-/** Makes SIGTERM and Ctrl-C abort `stop`, and a second Ctrl-C abort `force`. Returns a function that undoes this. */
-function handleSignals(stop: LinkedController, force: LinkedController): () => void {
-  let interrupts = 0;
-  const onTerminate = (): void => stop.abort(new StopRequest('it received SIGTERM'));
-  const onInterrupt = (): void => {
-    if (interrupts++ === 0) return stop.abort(new StopRequest('it received SIGINT'));
-    remove(); // returning the jobs can take long during an outage, so another signal must end the process
-    force.abort(new StopRequest('the worker received a second SIGINT'));
-  };
-  const remove = (): void => void process.off('SIGTERM', onTerminate).off('SIGINT', onInterrupt);
-  process.on('SIGTERM', onTerminate).on('SIGINT', onInterrupt);
-  return remove;
 }
 
 function serveQueue(
@@ -164,4 +149,52 @@ function serveQueue(
     },
   });
   return queue.hookOf ? run.monitor(() => consumer.run()) : consumer.run();
+}
+
+/** The runs in which a worker's handlers work. A run is kept only while it has a handler, and entering it is free. */
+class JobRuns {
+  readonly #home: Run;
+  readonly #isUsed: boolean;
+  /** The jobs of one run share it, so that it is polled once. */
+  readonly #entered = new Map<string, { run: Run; jobs: number; unlink(): void }>();
+
+  /** `home` is the worker's run, and `isUsed` says whether `use` selected it. */
+  constructor(home: Run, isUsed: boolean) {
+    this.#home = home;
+    this.#isUsed = isUsed;
+  }
+
+  /** Calls `work` under `use` of the run that came with the job, or else with the worker's own run. */
+  async enter({ space, message }: LeasedMessage, work: (run: Run) => Promise<void>): Promise<void> {
+    const home = this.#home;
+    if (message.run === undefined) return this.#isUsed ? usedRun.run(home, work, home) : work(home);
+    const { id } = message.run;
+    if (id === home.knownId) return usedRun.run(home, work, home);
+    let entered = this.#entered.get(id);
+    if (entered === undefined) {
+      const run = Run.admitted(space, message.run);
+      const unlink = onAbort(home.signal, (cause) => run.markStopped("the worker's run has ended", cause));
+      this.#entered.set(id, (entered = { run, jobs: 0, unlink }));
+    }
+    entered.jobs++;
+    try {
+      await usedRun.run(entered.run, work, entered.run);
+    } finally {
+      if (--entered.jobs === 0 && this.#entered.delete(id)) entered.unlink();
+    }
+  }
+}
+
+/** Makes SIGTERM and Ctrl-C abort `stop`, and a second Ctrl-C abort `force`. Returns a function that undoes this. */
+function handleSignals(stop: LinkedController, force: LinkedController): () => void {
+  let interrupts = 0;
+  const onTerminate = (): void => stop.abort(new StopRequest('it received SIGTERM'));
+  const onInterrupt = (): void => {
+    if (interrupts++ === 0) return stop.abort(new StopRequest('it received SIGINT'));
+    remove(); // returning the jobs can take long during an outage, so another signal must end the process
+    force.abort(new StopRequest('the worker received a second SIGINT'));
+  };
+  const remove = (): void => void process.off('SIGTERM', onTerminate).off('SIGINT', onInterrupt);
+  process.on('SIGTERM', onTerminate).on('SIGINT', onInterrupt);
+  return remove;
 }

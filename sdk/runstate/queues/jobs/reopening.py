@@ -1,4 +1,4 @@
-"""Wait until a job can be reopened, because its failure hook has undone its steps. For the private loop only."""
+"""Reopen a failed job for the retry of its caller, once its failure hook has undone its steps. Private loop only."""
 
 from __future__ import annotations
 
@@ -13,9 +13,23 @@ from runstate._core.waits.long_poll import poll_while
 from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.routines import JobWait
 from runstate.errors import ConflictError, NotFoundError
-from runstate.queues.jobs.job_events import TERMINAL_STATES
+from runstate.queues.jobs.job_status import TERMINAL_STATES, Task
 
 POLL_SECONDS = 1.0  # while the hook has no job yet
+
+
+async def reopen(space: Space, task: Task, fields: Mapping[str, Any], wait: JobWait | None, until: float) -> Task:
+    """Return a failed task with its successor. It counts as pending if its hook is still undoing it at `until`."""
+    while True:
+        try:
+            reply = await space.request_with_backoff("POST", f"/tasks/{task['id']}/reopen", fields)
+            return {**task, "retriedAs": reply.body["taskId"]}
+        except ConflictError as refusal:
+            if not is_undoing(refusal):  # it cannot be retried, so its failure stands
+                return task
+            if asyncio.get_running_loop().time() >= until:
+                return {**task, "state": "PENDING"}
+            await wait_for_undo(space, refusal, wait, until)
 
 
 def is_undoing(refusal: ConflictError) -> bool:
