@@ -1,6 +1,7 @@
 """Tests for queues with sync and async handlers, within one process."""
 
 import asyncio
+import copy
 import json
 import pickle  # noqa: TID251  users hand jobs to other processes
 import signal
@@ -109,6 +110,8 @@ def test_job_is_deduplicated_by_key_and_can_be_pickled(
     worker.queue(name, lambda document: document["text"])
     with serving(worker):
         assert pickle.loads(pickle.dumps(job)).result(f"{HANG_SECONDS}s") == "x"
+    assert b"runstate:Job" in pickle.dumps(job)
+    assert copy.copy(job).id == job.id
 
 
 def test_coroutine_returned_by_a_sync_handler_is_awaited(worker: Runstate, name: str) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import pkgutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -591,8 +592,24 @@ class Job(Generic[R]):
             )
         return Decimal(found["cost"])
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _PublicJobClass(), (self._space, self.id), vars(self)
+
     def __repr__(self) -> str:
         return f"<Job {self.id}>"
+
+
+class _PublicJobClass:
+    """Stands for `Job` in a pickle, which then names `runstate.Job` instead of this module.
+
+    Changing `Job.__module__` would do the same, but `once` keys depend on that.
+    """
+
+    def __call__(self, space: Space, id: str) -> Job[Any]:  # `copy` calls this without pickling it
+        return Job(space, id)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, ("runstate:Job",)
 
 
 @dataclass(frozen=True)
