@@ -1,8 +1,10 @@
 """Choose the forward proxy of each endpoint from the `proxy` setting: a URL, `env` or `none`.
 
-Only `env` reads the standard variables. They are interpreted here because aiohttp's `trust_env` would also send
-credentials from `~/.netrc`. The `runstate` command also uses this module, and the TypeScript SDK follows the rules in
-`sdk/fixtures/proxies.json`. No message repeats a value, because it may contain a password.
+Only `env` reads the standard variables, because many machines set them for the internet and reach the cluster directly.
+They are interpreted here because aiohttp's `trust_env` would also send credentials from `~/.netrc`.
+
+The `runstate` command also uses this module, and the TypeScript SDK follows the rules in `sdk/fixtures/proxies.json`.
+No message repeats a value, because it may contain a password.
 """
 
 from __future__ import annotations

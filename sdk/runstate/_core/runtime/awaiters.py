@@ -32,7 +32,7 @@ from runstate._core.identity.definitions import closure
 from runstate._core.runtime import clock, frame_leases
 
 SCAN_SECONDS = 0.2  # how long a scan of all threads is reused
-BLOCKING_CALL_DEPTH = 4  # the most frames between a blocking call of the standard library and its lock
+_BLOCKING_CALL_DEPTH = 4  # the most frames between a blocking call of the standard library and its lock
 _TIMEOUT_TYPES = ("Timeout", "CancelScope")  # of asyncio, async-timeout and AnyIO
 
 UNKNOWN_INTERNALS = (AttributeError, LookupError, RuntimeError, TypeError, ValueError)
@@ -198,7 +198,7 @@ def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Link]]:
     """Return the stacks that wait for each future or thread. All calls in one `period` share a scan."""
     waiting: weakref.WeakKeyDictionary[Any, list[Link]] = weakref.WeakKeyDictionary()
     for thread, top in sys._current_frames().items():
-        for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH):
+        for frame in islice(frame_leases.stack(top), _BLOCKING_CALL_DEPTH):
             with suppress(LookupError, RuntimeError):  # the thread is entering or leaving the call
                 for awaited, needed in _awaited_by(frame):
                     certain = needed and frame.f_locals["timeout"] is None
@@ -255,7 +255,7 @@ def takes_results_as_they_come(thread: threading.Thread) -> bool:
         _is_in(frame, "queue", "get")
         or _is_in(frame, "concurrent.futures._base", "as_completed")
         or (_is_in(frame, "concurrent.futures._base", "wait") and frame.f_locals.get("return_when") == FIRST_COMPLETED)
-        for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH)
+        for frame in islice(frame_leases.stack(top), _BLOCKING_CALL_DEPTH)
     )
 
 

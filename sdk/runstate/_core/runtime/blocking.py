@@ -2,6 +2,9 @@
 
 An async handle awaits nothing but `run_call`. Under a blocking handle, that blocks instead of suspending, so the
 method runs to its end in the caller's thread, without an event loop.
+
+Each method is derived in a line of its own. Editors and type checkers see that line, whereas a dynamic proxy would hide
+which calls block. Leases and deliveries are written out, because only a task can be cancelled.
 """
 
 from __future__ import annotations

@@ -144,6 +144,10 @@ class Lease:
 
         A stretchable lease names a duration only to change it. Otherwise a delayed copy of any earlier renewal could
         shorten the stretched lease, and another worker could take over while this one still relies on it.
+
+        Once its return to 30 seconds was answered, it can be stretched again at once. Under a lasting overload, the
+        return itself slows the cluster, so a waiting period would cost the leases. This relies on proxies not
+        resending a POST.
         """
         if not self.is_stretchable:
             return self.seconds

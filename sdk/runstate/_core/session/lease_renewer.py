@@ -4,6 +4,8 @@ A lease is renewed after a third of its duration, with jitter. Renewals that are
 request. A transient failure is retried until the lease is lost. A permanent rejection marks it as lost immediately.
 
 After a slow renewal, the client stretches its leases for a while, so that an overloaded cluster gets fewer renewals.
+A slower lease clock on the cluster would not help, because the client gives up by its own clock. Nor would timeouts
+that follow the observed latency, because the first wave of copies precedes the evidence.
 
 While any lease is held, the renewer reads the clock at least once a second, because asyncio's timers do not count
 time spent suspended.

@@ -8,7 +8,8 @@ A leader that this client cannot reach may be healthy, so the other nodes keep n
 timeout. The client therefore avoids a node after a timeout, for a period that also doubles, while another node serves.
 
 With discovery, the members' URLs are added to the configured ones for as long as they are members. A configured node
-that was removed from the cluster stays, but is tried last.
+that was removed from the cluster stays, but is tried last. Discovery is opt-in, because advertised URLs may be
+unreachable behind a proxy. The members are always tracked, to explain a removed node.
 
 A local cluster that refuses every connection may be stopped or still starting. The client keeps retrying, and tells the
 user on stderr, who would otherwise see nothing until the timeout.

@@ -10,6 +10,8 @@ closed when its last request ends.
 Through a forward proxy, an `https` URL is reached by a CONNECT tunnel, and any failure to open it is `NotSent`. For an
 `http` URL the proxy relays the request, so an error page of its own says nothing about the outcome and is `NoResponse`.
 The exception is a demand for credentials, which comes before the relay.
+
+This uses aiohttp. A bare socket takes less CPU time, but would need its own TLS, proxies and chunked encoding.
 """
 
 from __future__ import annotations

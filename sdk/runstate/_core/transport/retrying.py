@@ -9,6 +9,7 @@ cannot fix, such as an untrusted certificate.
 An overloaded node sheds a request that it has queued for longer than `X-Max-Queue-Ms`, without applying it. The
 transport waits for `Retry-After` and sends it again. The node stays out of backoff, because it still serves renewals.
 If new work times out soon afterwards, it also pauses, because thousands of new connections would add to the overload.
+A pause after every timeout would slow each failover.
 
 Nothing is written to a cluster below `FEATURE_LEVEL`. Every successful response reports the level, so only a write that
 is a client's first request costs an additional read.
@@ -137,6 +138,7 @@ class Transport:
             busy_until: The loop time after which a shed request is not retried, for a caller with its own deadline.
             read_only: Whether a POST only reads. Like a GET, it then has no key and joins no batch.
             through_follower: Whether the first attempt of a read goes to a follower, which spares the leader.
+                Polls for work must not, because several nodes would then race for each job.
 
         Raises:
             ConfigError: The request is a write, and the cluster is below `FEATURE_LEVEL`.
@@ -147,7 +149,7 @@ class Transport:
         key = None if method == "GET" or read_only else idempotency_key or self.keys.new()
         if method == "GET" or long_poll_seconds:
             require_ids(path)
-        attempts = self._prepare(method, path + _query(query), body, key, long_poll_seconds)
+        attempts = _RetryLoop(self, method, path + _query(query), body, key, long_poll_seconds)
         if within_seconds is None:
             within_seconds = self._config.timeout
         if attempt_seconds is None:
@@ -165,45 +167,9 @@ class Transport:
         attempts.is_new_work = True
         return await self._run_limited(kind, attempts, within_seconds, attempt_seconds, busy_until)
 
-    async def renew(self, path: str, body: Body, *, within_seconds: float) -> Reply:
-        """Send a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
-
-        It stays open for all of its time, because a retry would start again at the end of a slow node's queue. When
-        half of the time has passed, a second copy goes to another node, and at three quarters a third. The first
-        outcome counts. Earlier copies would multiply the load of nodes that are merely slow.
-        """
-        time = asyncio.get_running_loop().time
-        deadline = time() + within_seconds
-        sent: dict[asyncio.Task[Reply], _RetryLoop] = {}
-        endpoint = self._endpoints.pick_follower()
-        try:
-            while True:
-                self._require_open()
-                left = deadline - time()
-                attempts = self._prepare("POST", path, body, self.keys.new())
-                attempts.longest_seconds = left
-                sent[asyncio.create_task(attempts.run(left, left, math.inf, endpoint))] = attempts
-                is_last = len(sent) == RENEWAL_COPIES_MAX or left < 2 * LAST_ATTEMPT_SECONDS
-                timeout = None if is_last else left / 2
-                done, _ = await asyncio.wait(sent, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                if done:
-                    reply = done.pop().result()
-                    return replace(reply, in_doubt=reply.in_doubt or len(sent) > 1)
-                endpoint = self._pick_other([each.endpoint for each in sent.values() if each.endpoint is not None])
-        finally:
-            for task in sent:
-                task.cancel()
-            await asyncio.gather(*sent, return_exceptions=True)
-
-    async def watch(self, path: str, body: Body, *, long_poll_seconds: float, within_seconds: float) -> Reply:
-        """Send a read-only long poll that the client can do without. It is not retried if a node has no room for it.
-
-        It goes to a follower, which spares the leader the request and keeps the poll open through an election.
-        """
-        self._require_open()
-        attempts = self._prepare("POST", path, body, None, long_poll_seconds)
-        attempts.make_optional()
-        return await attempts.run(within_seconds, FIRST_ATTEMPT_SECONDS, math.inf, self._endpoints.pick_follower())
+    def _require_open(self) -> None:
+        if self._http.closed:
+            raise UnavailableError("failed to send the request: the client is closed; create a new client")
 
     async def _check_level(self, deadline: float, attempt_seconds: float, busy_until: float) -> None:
         """Raise ConfigError unless the cluster has reached `FEATURE_LEVEL`. `deadline` is a loop time.
@@ -236,40 +202,6 @@ class Transport:
                 "The cluster then raises its level by itself."
             )
 
-    def _pick_other(self, slow: list[Endpoint]) -> Endpoint | None:
-        """Record that these nodes keep a renewal waiting, and return another one if there is any."""
-        for endpoint in slow:
-            self._endpoints.record_timeout(endpoint)
-        other = self._endpoints.pick(slow)
-        if other is None:
-            for endpoint in slow:
-                self._http.retire(endpoint.url)  # it may be a load balancer, which has other nodes
-        return other
-
-    def _prepare(
-        self, method: str, target: str, body: Body | None, key: str | None, long_poll_seconds: float = 0.0
-    ) -> _RetryLoop:
-        headers = dict(self._headers)
-        data = None
-        if body is not None:
-            headers["Content-Type"] = "application/json"
-            data = body if isinstance(body, bytes) else encode_json(body)
-        if key is not None:
-            headers["Idempotency-Key"] = key
-        return _RetryLoop(
-            self._endpoints,
-            self._http,
-            self._config,
-            self.keys,
-            method,
-            target,
-            headers,
-            data,
-            long_poll_seconds,
-            self._coalescer,
-            self._outages,
-        )
-
     async def _run_limited(
         self, kind: str, attempts: _RetryLoop, within_seconds: float, attempt_seconds: float, busy_until: float
     ) -> Reply:
@@ -297,9 +229,60 @@ class Transport:
         finally:
             self._writes.release()
 
-    def _require_open(self) -> None:
-        if self._http.closed:
-            raise UnavailableError("failed to send the request: the client is closed; create a new client")
+    # ------------------------------------------------------------------ requests that no caller waits for
+
+    async def renew(self, path: str, body: Body, *, within_seconds: float) -> Reply:
+        """Send a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
+
+        It stays open for all of its time, because a retry would start again at the end of a slow node's queue. When
+        half of the time has passed, a second copy goes to another node, and at three quarters a third. The first
+        outcome counts. Earlier copies would multiply the load of nodes that are merely slow. Each copy is a request of
+        its own, so the lease counts from the one that was answered.
+        """
+        time = asyncio.get_running_loop().time
+        deadline = time() + within_seconds
+        sent: dict[asyncio.Task[Reply], _RetryLoop] = {}
+        endpoint = self._endpoints.pick_follower()
+        try:
+            while True:
+                self._require_open()
+                left = deadline - time()
+                attempts = _RetryLoop(self, "POST", path, body, self.keys.new())
+                attempts.longest_seconds = left
+                sent[asyncio.create_task(attempts.run(left, left, math.inf, endpoint))] = attempts
+                is_last = len(sent) == RENEWAL_COPIES_MAX or left < 2 * LAST_ATTEMPT_SECONDS
+                timeout = None if is_last else left / 2
+                done, _ = await asyncio.wait(sent, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    reply = done.pop().result()
+                    return replace(reply, in_doubt=reply.in_doubt or len(sent) > 1)
+                endpoint = self._pick_other([each.endpoint for each in sent.values() if each.endpoint is not None])
+        finally:
+            for task in sent:
+                task.cancel()
+            await asyncio.gather(*sent, return_exceptions=True)
+
+    def _pick_other(self, slow: list[Endpoint]) -> Endpoint | None:
+        """Record that these nodes keep a renewal waiting, and return another one if there is any."""
+        for endpoint in slow:
+            self._endpoints.record_timeout(endpoint)
+        other = self._endpoints.pick(slow)
+        if other is None:
+            for endpoint in slow:
+                self._http.retire(endpoint.url)  # it may be a load balancer, which has other nodes
+        return other
+
+    async def watch(self, path: str, body: Body, *, long_poll_seconds: float, within_seconds: float) -> Reply:
+        """Send a read-only long poll that the client can do without. It is not retried if a node has no room for it.
+
+        It goes to a follower, which spares the leader the request and keeps the poll open through an election.
+        """
+        self._require_open()
+        attempts = _RetryLoop(self, "POST", path, body, None, long_poll_seconds)
+        attempts.make_optional()
+        return await attempts.run(within_seconds, FIRST_ATTEMPT_SECONDS, math.inf, self._endpoints.pick_follower())
+
+    # ------------------------------------------------------------------ the client's state
 
     async def now(self) -> datetime:
         """Return the cluster's time, as `ClusterClock` estimates it.
@@ -335,33 +318,32 @@ class _RetryLoop:
 
     def __init__(
         self,
-        endpoints: Endpoints,
-        http: HttpClient,
-        config: Config,
-        keys: IdempotencyKeys,
+        transport: Transport,
         method: str,
         target: str,
-        headers: Mapping[str, str],
-        data: bytes | None,
-        long_poll_seconds: float,
-        coalescer: Coalescer,
-        outages: OutageClock,
+        body: Body | None,
+        key: str | None,
+        long_poll_seconds: float = 0.0,
     ) -> None:
-        self._endpoints = endpoints
-        self._http = http
-        self._config = config
-        self._keys = keys
-        self._key = headers.get("Idempotency-Key")
+        self._endpoints = transport._endpoints
+        self._http = transport._http
+        self._config = transport._config
+        self._keys = transport.keys
+        self._coalescer = transport._coalescer
+        self._outages = transport._outages
         self._method = method
         self._target = target
-        self._headers = headers
-        self._data = data
+        self._key = key
         self._long_poll_seconds = long_poll_seconds
-        self._coalescer = coalescer
-        self._outages = outages
-        alone = self._key is None or long_poll_seconds
-        self._send = self._send_first = http.send if alone else coalescer.send
-        self._resend = http.send if alone else coalescer.resend
+        self._headers = dict(transport._headers)
+        self._data = body if body is None or isinstance(body, bytes) else encode_json(body)
+        if body is not None:
+            self._headers["Content-Type"] = "application/json"
+        if key is not None:
+            self._headers["Idempotency-Key"] = key
+        alone = key is None or long_poll_seconds
+        self._send = self._send_first = self._http.send if alone else self._coalescer.send
+        self._resend = self._http.send if alone else self._coalescer.resend
         self._tried: set[Endpoint] = set()  # since the last pause
         self._permanent: dict[Endpoint, AttemptError] = {}
         self._timeout_response: Response | None = None
@@ -369,7 +351,7 @@ class _RetryLoop:
         self._time = asyncio.get_running_loop().time
         self.endpoint: Endpoint | None = None  # of the attempt in flight
         self.is_new_work = False
-        self.longest_seconds = config.attempt_seconds  # of one attempt
+        self.longest_seconds = self._config.attempt_seconds  # of one attempt
         self._is_optional = False
 
     def make_optional(self) -> None:
@@ -427,50 +409,6 @@ class _RetryLoop:
             assert endpoint is not None
         return endpoint
 
-    async def _wait_for_cluster[T](self, wait: Awaitable[T]) -> T:
-        """Await something whose time counts towards an outage."""
-        self._outages.begin_wait()
-        try:
-            return await wait
-        finally:
-            self._outages.end_wait()
-
-    def _note_failure(self, endpoint: Endpoint, error: Exception) -> Failure:
-        logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, error)
-        self._permanent.pop(endpoint, None)
-        if isinstance(error, AttemptError) and error.permanent:
-            self._permanent[endpoint] = error
-        rejection = error if isinstance(error, RunstateError) else None
-        if rejection is not None and (stated := rejection.details.get("timeoutResponse")):
-            self._timeout_response = Response(stated["status"], {}, stated["body"])
-        is_shed = rejection is not None and rejection.code == SHED_CODE
-        return Failure(
-            is_shed=is_shed,
-            retry_after=None if rejection is None else rejection.retry_after,
-            has_other_node=is_shed and endpoint.failures > 0 and self._endpoints.pick(self._tried) is not None,
-            has_timeout_response=self._timeout_response is not None,
-            is_hopeless=self._http.closed or all(node in self._permanent for node in self._endpoints.all),
-            adds_to_overload=self.is_new_work and self._time() - self._endpoints.shed_at < OVERLOAD_SECONDS,
-        )
-
-    def _error(self, endpoint: Endpoint, last: Exception, failure: Failure) -> Exception:
-        """Return the error with which the request ends."""
-        if failure.is_shed:
-            is_unknown = self._in_doubt and self._key is not None
-            return self._unavailable(endpoint, last) if is_unknown or self._http.closed else last
-        # A wrong setting is more useful to report than a node that happens to be down.
-        return self._unavailable(*(self._permanent.popitem() if self._permanent else (endpoint, last)))
-
-    def _wait_headers(self, limits: Limits) -> dict[str, str]:
-        """Return the headers that limit how long a node holds an attempt."""
-        headers = {"X-Max-Queue-Ms": str(limits.queue_ms)}
-        # Limited retries could run out in an election.
-        if self._is_optional or (self._long_poll_seconds and self._config.retries is None):
-            headers["X-Require-Leader"] = "true"
-        if limits.poll_seconds < self._long_poll_seconds:  # a retry must have the same body, so a header shortens it
-            headers["X-Max-Wait-Ms"] = str(math.ceil(limits.poll_seconds * 1000))
-        return headers
-
     async def _attempt(self, endpoint: Endpoint, limits: Limits) -> Response | Exception:
         """Return the node's response, or the exception that makes a retry necessary."""
         send, self._send = self._send, self._resend
@@ -499,6 +437,20 @@ class _RetryLoop:
             return error
         finally:
             self.endpoint = None
+        return self._judge(endpoint, response, number)
+
+    def _wait_headers(self, limits: Limits) -> dict[str, str]:
+        """Return the headers that limit how long a node holds an attempt."""
+        headers = {"X-Max-Queue-Ms": str(limits.queue_ms)}
+        # Limited retries could run out in an election.
+        if self._is_optional or (self._long_poll_seconds and self._config.retries is None):
+            headers["X-Require-Leader"] = "true"
+        if limits.poll_seconds < self._long_poll_seconds:  # a retry must have the same body, so a header shortens it
+            headers["X-Max-Wait-Ms"] = str(math.ceil(limits.poll_seconds * 1000))
+        return headers
+
+    def _judge(self, endpoint: Endpoint, response: Response, number: int) -> Response | Exception:
+        """Record what a response shows about its node. Return it, or its error if that makes a retry necessary."""
         if response.status not in _TRANSIENT_STATUSES:
             self._outages.record_served()
         self._endpoints.quiet = True
@@ -524,10 +476,44 @@ class _RetryLoop:
         self._endpoints.record_success(endpoint, response.headers.get("X-Raft-Leader"))
         return response
 
+    async def _wait_for_cluster[T](self, wait: Awaitable[T]) -> T:
+        """Await something whose time counts towards an outage."""
+        self._outages.begin_wait()
+        try:
+            return await wait
+        finally:
+            self._outages.end_wait()
+
     def _note_unanswered(self) -> None:
         self._in_doubt = True
         if self._key is not None:
             self._keys.note_unanswered(self._key)
+
+    def _note_failure(self, endpoint: Endpoint, error: Exception) -> Failure:
+        logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, error)
+        self._permanent.pop(endpoint, None)
+        if isinstance(error, AttemptError) and error.permanent:
+            self._permanent[endpoint] = error
+        rejection = error if isinstance(error, RunstateError) else None
+        if rejection is not None and (stated := rejection.details.get("timeoutResponse")):
+            self._timeout_response = Response(stated["status"], {}, stated["body"])
+        is_shed = rejection is not None and rejection.code == SHED_CODE
+        return Failure(
+            is_shed=is_shed,
+            retry_after=None if rejection is None else rejection.retry_after,
+            has_other_node=is_shed and endpoint.failures > 0 and self._endpoints.pick(self._tried) is not None,
+            has_timeout_response=self._timeout_response is not None,
+            is_hopeless=self._http.closed or all(node in self._permanent for node in self._endpoints.all),
+            adds_to_overload=self.is_new_work and self._time() - self._endpoints.shed_at < OVERLOAD_SECONDS,
+        )
+
+    def _error(self, endpoint: Endpoint, last: Exception, failure: Failure) -> Exception:
+        """Return the error with which the request ends."""
+        if failure.is_shed:
+            is_unknown = self._in_doubt and self._key is not None
+            return self._unavailable(endpoint, last) if is_unknown or self._http.closed else last
+        # A wrong setting is more useful to report than a node that happens to be down.
+        return self._unavailable(*(self._permanent.popitem() if self._permanent else (endpoint, last)))
 
     def _unavailable(self, endpoint: Endpoint, last: Exception) -> UnavailableError:
         unknown = self._in_doubt and self._key is not None
@@ -582,6 +568,9 @@ class OutageClock:
 
     A stopwatch runs while any request waits for the cluster, and is reset whenever one is served. Its reading counts as
     an outage once it exceeds `OUTAGE_SECONDS_MIN`. Only the private loop reports to it, and any thread can read it.
+
+    A long poll counts only between its attempts and after its own time is up, because a hanging connection looks like a
+    poll that waits.
     """
 
     def __init__(self) -> None:

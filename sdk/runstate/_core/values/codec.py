@@ -65,7 +65,7 @@ class Codec:
         self._is_step = is_step
         self._has_function = function is not None
         self._may_omit_unset = not noun  # nothing restores a message
-        self._subject = f"the {noun or role}" if function is None else f"the {role} of {function_name(function)}()"
+        self._subject = f"the {noun or role}" if function is None else f"the {role} of {_function_name(function)}()"
         self._annotation = _describe(annotation)
         self._shape: Shape = ANY
         self._pending = None if function is None or annotation is MISSING else (annotation, _Site(function, annotation))
@@ -310,7 +310,7 @@ QUESTION_DATA = Codec("input", None, MISSING, "question")
 # ---------------------------------------------------------------------- the annotations of a function
 
 
-def function_name(function: Callable[..., Any]) -> str:
+def _function_name(function: Callable[..., Any]) -> str:
     """Return the name by which the user knows a function."""
     *_, inner = _layers(function)
     name = str(getattr(inner, "__qualname__", type(inner).__name__))
@@ -420,7 +420,7 @@ def _input_parameter(signature: inspect.Signature) -> inspect.Parameter | None:
 def _arity_error(handler: Callable[..., Any], signature: inspect.Signature) -> ConfigError:
     bare = [each.replace(annotation=MISSING) for each in signature.parameters.values()]
     return ConfigError(
-        f"queue: the handler {function_name(handler)}{inspect.Signature(bare)} cannot be called with exactly one "
+        f"queue: the handler {_function_name(handler)}{inspect.Signature(bare)} cannot be called with exactly one "
         "positional argument, the job's input. Take one parameter, such as a dataclass or a dict that holds several "
         "values, and give any others a default."
     )

@@ -25,7 +25,7 @@ import uuid
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from runstate._core.runtime import clock
 from runstate._core.runtime.reporting import report
@@ -42,8 +42,7 @@ from runstate.errors import (
     ValidationError,
 )
 
-T = TypeVar("T")
-Operation = Callable[[Any, str, dict[str, float]], T]  # takes the file system, its root and the options of a request
+type Operation[T] = Callable[[Any, str, dict[str, float]], T]  # takes a file system, its root and a request's options
 
 INLINE_BYTES = 65_536
 MARKER = "$runstate.payload"
@@ -191,7 +190,7 @@ async def acheck_store(store: str | None) -> None:
         await run_in_thread(lambda: check_store(store))
 
 
-async def _in_thread(call: Callable[[Signal | None], T], signal: Signal | None) -> T:
+async def _in_thread[T](call: Callable[[Signal | None], T], signal: Signal | None) -> T:
     """Run `call` in a thread, with a signal that is also set if the caller is cancelled."""
     left = Flag()
     try:
@@ -272,7 +271,7 @@ def _read(store: str | None, digest: str, size: int, signal: Signal | None) -> A
     )
 
 
-def _retry(store: str, action: str, operation: Operation[T], size: int, signal: Signal | None) -> T:
+def _retry[T](store: str, action: str, operation: Operation[T], size: int, signal: Signal | None) -> T:
     """Make one round of tries, or with a signal, as many as it takes. Each round allows for a slower transfer."""
     rounds = 0
     while True:
@@ -290,7 +289,7 @@ def _retry(store: str, action: str, operation: Operation[T], size: int, signal: 
                 raise kind(f"stopped waiting for the payload store: {signal.reason}") from error
 
 
-def _try_until(store: str, action: str, operation: Operation[T], deadline: float) -> T:
+def _try_until[T](store: str, action: str, operation: Operation[T], deadline: float) -> T:
     """Retry failures that may pass. The deadline also cancels a request, but only an async driver allows that."""
     failed, delays = f"failed to {action} payload_store={_redact(store)!r}", iter(RETRY_SECONDS)
     while True:

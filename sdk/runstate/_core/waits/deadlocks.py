@@ -26,15 +26,14 @@ from runstate.errors import ConfigError, DeadlockError, RunstateError, TimeoutEr
 
 CHECK_SECONDS = (1.0, 5.0)  # delay before the first search for blocked leases, and the longest between searches
 SUSPECT_SECONDS = 30.0  # age at which a wait also reports the leases that it may block
-
-_ids = count(1)
-
 REPORT_SECONDS = (1.0, 5.0)  # initial and longest delay between reports; the cluster keeps one for 15 s
 SPACING_SECONDS = 0.2  # the shortest delay, when waits begin and end
 WAITS_MAX = 32  # per report. In a deadlock the other waits end, so that the oldest ones are those that matter.
 TIMEOUT_MS_MAX = 10**12
 
 Observer = Callable[[frozenset[str]], object]
+
+_ids = count(1)
 
 logger = logging.getLogger("runstate")
 

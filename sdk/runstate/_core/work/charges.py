@@ -24,7 +24,6 @@ from runstate._core.runtime.checking import is_checking
 from runstate._core.session.lease import Lease
 from runstate._core.values import money
 from runstate._core.work import call_tracking
-from runstate._core.work.call_tracking import call_variable
 from runstate._core.work.job_context import JOB
 from runstate.config.units import Amount, check_count
 from runstate.errors import BudgetExceededError, ConfigError
@@ -268,7 +267,7 @@ class Refusals:
 
 _by_lease: WeakKeyDictionary[Lease, Refusals] = WeakKeyDictionary()
 # Unlike the routine itself, this stays set in a `once` function, whose result the routine may go on to record.
-ROUTINE_REFUSALS: ContextVar[Refusals | None] = call_variable("runstate_refusals", None)
+ROUTINE_REFUSALS: ContextVar[Refusals | None] = call_tracking.call_variable("runstate_refusals", None)
 
 
 def note_refusal(error: BudgetExceededError, *, is_cap: bool) -> None:

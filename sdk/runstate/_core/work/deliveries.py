@@ -374,7 +374,7 @@ def _describe_failure(error: BaseException, verdict: Verdict, remedy: str) -> Fi
     text = format_error(verdict.blamed)
     return {
         "error": format_error(f"{text}\n{remedy}") if remedy else text,
-        "traceback": None if error.__traceback__ is None else format_traceback(error),
+        "traceback": None if error.__traceback__ is None else _format_traceback(error),
         "cause": verdict.cause,
     }
 
@@ -387,7 +387,7 @@ def format_error(error: BaseException | str) -> str:
     return _escape_surrogates(text[:ERROR_CHARACTERS])
 
 
-def format_traceback(error: BaseException) -> str:
+def _format_traceback(error: BaseException) -> str:
     """Format an error's traceback for the cluster. A long message must not displace the frames."""
     hide_sdk_frames(error)
     parts = traceback.format_exception(error)

@@ -31,7 +31,7 @@ class LeaseGuard:
         assert task is not None
         self._task = weakref.ref(task)
         self._lease = lease
-        self._cancelling = _cancelling(task)
+        self._cancelling = task.cancelling()
         self._cancelled = self._left = False
         self._remove = lease.signal.add_callback(self._on_lost)
 
@@ -51,17 +51,9 @@ class LeaseGuard:
         self._remove()
         if not self._cancelled:
             return kind is None and self._lease.is_lost
-        outside = _uncancel(self._task()) > self._cancelling  # an outside cancellation takes precedence
+        task = self._task()
+        outside = task is not None and task.uncancel() > self._cancelling  # an outside cancellation takes precedence
         return kind is None or (kind is asyncio.CancelledError and not outside)
-
-
-def _cancelling(task: asyncio.Task[Any] | None) -> int:
-    """Return the number of pending cancellations, which is 0 for a task that was collected."""
-    return 0 if task is None else task.cancelling()
-
-
-def _uncancel(task: asyncio.Task[Any] | None) -> int:
-    return 0 if task is None else task.uncancel()
 
 
 class ContextStack[T]:

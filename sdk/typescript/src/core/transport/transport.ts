@@ -179,72 +179,6 @@ export class Transport {
     return kind === undefined ? this.#send(request, options) : this.#sendLimited(kind, request, options);
   }
 
-  /** Like `request`, for a POST that only reads. Like a GET, it has no key and joins no batch. */
-  async read({ method, path, body }: Operation, options: ReadOptions): Promise<Reply> {
-    this.#requireActive(options.signal);
-    const request = { method, path, data: encodeBody(body), key: undefined, isRead: true };
-    return this.#send(request, options, {
-      endpoint: options.throughFollower ? this.#endpoints.pickFollower() : undefined,
-    });
-  }
-
-  /**
-   * Sends a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
-   *
-   * It stays open for all of its time, because a retry would start again at the end of a slow node's queue. When half of
-   * the time has passed, a second copy goes to another node, and at three quarters a third. The first outcome counts.
-   * Earlier copies would multiply the load of nodes that are merely slow.
-   */
-  async renew(
-    { method, path, body }: Operation,
-    options: Pick<SendOptions, 'onRemoval'> & { withinMs: number },
-  ): Promise<Reply> {
-    const data = encodeBody(body);
-    const deadline = now() + options.withinMs;
-    const routes: Route[] = [];
-    const ended = new AbortController();
-    let cancelNext = (): void => {};
-    try {
-      const first = await new Promise<Reply>((resolve, reject) => {
-        const start = (endpoint: Endpoint | undefined): void => {
-          const leftMs = deadline - now();
-          const route = { endpoint };
-          routes.push(route);
-          const copy = { method, path, data, key: this.keys.next(), isRenewal: true };
-          this.#send(copy, { ...options, withinMs: leftMs, signal: ended.signal }, route).then(resolve, reject);
-          if (routes.length < RENEWAL_COPIES_MAX && leftMs >= 2 * LAST_ATTEMPT_MS) {
-            cancelNext = startIoTimer(leftMs / 2, () => start(this.#pickOther(routes)));
-          }
-        };
-        start(this.#endpoints.pickFollower());
-      });
-      return { ...first, inDoubt: first.inDoubt || routes.length > 1 };
-    } finally {
-      cancelNext();
-      ended.abort();
-    }
-  }
-
-  /**
-   * Sends a read-only long poll that the client can do without. It is not retried if a node has no room for it.
-   *
-   * It goes to a follower, which spares the leader the request and keeps the poll open through an election.
-   */
-  async watch({ method, path, body }: Operation, options: SendOptions): Promise<Reply> {
-    this.#requireActive(options.signal);
-    const request = { method, path, data: encodeBody(body), key: undefined, isOptional: true };
-    return this.#send(request, options, { endpoint: this.#endpoints.pickFollower() });
-  }
-
-  /** Records that these nodes keep a renewal waiting, and returns another one if there is any. */
-  #pickOther(routes: Route[]): Endpoint | undefined {
-    const slow = new Set(routes.flatMap(({ endpoint }) => endpoint ?? []));
-    slow.forEach((endpoint) => this.#endpoints.recordTimeout(endpoint));
-    const other = this.#endpoints.pick(slow);
-    if (other === undefined) slow.forEach(({ url }) => this.#http.retire(url)); // a load balancer has other nodes
-    return other;
-  }
-
   #requireActive(signal: AbortSignal | undefined): void {
     signal?.throwIfAborted();
     if (this.#http.closed)
@@ -297,6 +231,8 @@ export class Transport {
     }
   }
 
+  // ----------------------------------------------------------------- the attempts of a request
+
   /** Sends the attempts of one request, as its `RetryPlan` decides. */
   async #send(request: Encoded, options: SendOptions, route: Route = {}): Promise<Reply> {
     const plan = this.#plan(request, options);
@@ -341,28 +277,40 @@ export class Transport {
     return this.#endpoints.pick(tried) ?? this.#endpoints.soonest();
   }
 
-  /** Returns the node of the next attempt. If all have failed, this waits until the first leaves its backoff. */
-  async #prepareRetry(attempts: Attempts, plan: RetryPlan): Promise<Endpoint> {
-    const { tried, lastFailure, options } = attempts;
-    if (lastFailure?.isShed) {
-      if (!lastFailure.hasOtherNode) tried.clear();
-      if (!attempts.inDoubt) attempts.sentAt = instant(); // nothing was applied, so a lease cannot have begun
-    } else if (this.#endpoints.pick(tried) === undefined) {
-      const backoffMs = this.#endpoints.soonest().backoffUntil - now() + 10;
-      await this.#waitForCluster(this.#pause(plan, clamp(backoffMs, 10, plan.deadline - now()), options.signal));
-      tried.clear();
-    }
-    return this.#pick(attempts);
-  }
-
-  /** Awaits something whose time counts towards an outage. */
-  async #waitForCluster<T>(wait: Promise<T>): Promise<T> {
-    this.#outages.beginWait();
+  /** Returns the node's response, or the error that makes a retry at another node necessary. */
+  async #attempt(attempts: Attempts, endpoint: Endpoint, limits: Limits): Promise<Response | Error> {
+    const { key } = attempts.request;
+    const began = now();
+    let response: Response;
     try {
-      return await wait;
-    } finally {
-      this.#outages.endWait();
+      const sending = this.#dispatch(attempts, this.#httpRequest(attempts, endpoint, limits));
+      response = await (limits.pollMs > 0 ? sending : this.#waitForCluster(sending));
+    } catch (error) {
+      if (key !== undefined && !(error instanceof NotSent)) this.keys.noteUnanswered(key); // also after an abort
+      if (!(error instanceof AttemptError)) throw error;
+      endpoint.unreachable = true;
+      if (now() - began >= SLOW_FAILURE_MS) this.#endpoints.recordTimeout(endpoint);
+      else this.#endpoints.recordFailure(endpoint);
+      return error;
     }
+    if (!TRANSIENT_STATUSES.has(response.status)) this.#outages.recordServed();
+    endpoint.unreachable = false;
+    this.#endpoints.recordMembers(endpoint, header(response, 'x-raft-members'), response.status < 300);
+    const number = key === undefined ? 1 : this.keys.attempt(key);
+    if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, attempts.inDoubt, number)) {
+      if (key !== undefined) this.keys.noteUnanswered(key);
+      const error = responseError(response);
+      if (error.message.includes(REMOVED)) endpoint.removed ??= 'reported';
+      this.#endpoints.recordFailure(endpoint, error.retryAfterMs);
+      return error;
+    }
+    if (isFull(response)) this.#endpoints.recordFailure(endpoint);
+    else this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
+    if (response.status < 300) {
+      this.#clusterClock.record(header(response, 'x-cluster-date'), now() - began); // a proxy replaces `Date`
+      this.#featureLevel = Math.max(this.#featureLevel, Number(header(response, 'x-feature-level') ?? 1));
+    }
+    return response;
   }
 
   #httpRequest({ request, options, failures }: Attempts, { url }: Endpoint, limits: Limits): HttpRequest {
@@ -435,6 +383,38 @@ export class Transport {
     return key !== undefined && this.keys.attempt(key) > 1;
   }
 
+  /** Like `sleep`, but resolves early when the transport is closed. */
+  async #pause(plan: RetryPlan, ms: number, signal: AbortSignal | undefined): Promise<void> {
+    const until = now() + ms;
+    await withController([signal, this.#closing.signal], (both) => sleep(ms, both.signal)).catch(() => {});
+    signal?.throwIfAborted();
+    plan.excuse(now() - until);
+  }
+
+  /** Awaits something whose time counts towards an outage. */
+  async #waitForCluster<T>(wait: Promise<T>): Promise<T> {
+    this.#outages.beginWait();
+    try {
+      return await wait;
+    } finally {
+      this.#outages.endWait();
+    }
+  }
+
+  /** Returns the node of the next attempt. If all have failed, this waits until the first leaves its backoff. */
+  async #prepareRetry(attempts: Attempts, plan: RetryPlan): Promise<Endpoint> {
+    const { tried, lastFailure, options } = attempts;
+    if (lastFailure?.isShed) {
+      if (!lastFailure.hasOtherNode) tried.clear();
+      if (!attempts.inDoubt) attempts.sentAt = instant(); // nothing was applied, so a lease cannot have begun
+    } else if (this.#endpoints.pick(tried) === undefined) {
+      const backoffMs = this.#endpoints.soonest().backoffUntil - now() + 10;
+      await this.#waitForCluster(this.#pause(plan, clamp(backoffMs, 10, plan.deadline - now()), options.signal));
+      tried.clear();
+    }
+    return this.#pick(attempts);
+  }
+
   /** Returns the error with which a request ends. `last` is an error, or the response that shed it. */
   #finalError({ request, permanent, inDoubt }: Attempts, endpoint: Endpoint, last: Response | Error): Error {
     if (last instanceof Error) {
@@ -445,66 +425,6 @@ export class Transport {
     const error = responseError(last);
     const outcomeUnknown = this.#isUnanswered(request);
     return outcomeUnknown || this.#http.closed ? this.#unavailable(endpoint, error, outcomeUnknown) : error;
-  }
-
-  /** Returns the cluster's time in epoch milliseconds, as `ClusterClock` estimates it. */
-  async clusterTime(signal?: AbortSignal): Promise<number> {
-    if (this.#clusterClock.read() === undefined) await this.request(WHOAMI, { signal });
-    return this.#clusterClock.read()!;
-  }
-
-  /** Shares the cluster's members with the other users of `exchange` from now on. */
-  shareMembers(exchange: MemberExchange): void {
-    this.#endpoints.share(exchange);
-  }
-
-  close(): void {
-    this.#http.close();
-    this.#closing.abort();
-  }
-
-  /** Like `sleep`, but resolves early when the transport is closed. */
-  async #pause(plan: RetryPlan, ms: number, signal: AbortSignal | undefined): Promise<void> {
-    const until = now() + ms;
-    await withController([signal, this.#closing.signal], (both) => sleep(ms, both.signal)).catch(() => {});
-    signal?.throwIfAborted();
-    plan.excuse(now() - until);
-  }
-
-  /** Returns the node's response, or the error that makes a retry at another node necessary. */
-  async #attempt(attempts: Attempts, endpoint: Endpoint, limits: Limits): Promise<Response | Error> {
-    const { key } = attempts.request;
-    const began = now();
-    let response: Response;
-    try {
-      const sending = this.#dispatch(attempts, this.#httpRequest(attempts, endpoint, limits));
-      response = await (limits.pollMs > 0 ? sending : this.#waitForCluster(sending));
-    } catch (error) {
-      if (key !== undefined && !(error instanceof NotSent)) this.keys.noteUnanswered(key); // also after an abort
-      if (!(error instanceof AttemptError)) throw error;
-      endpoint.unreachable = true;
-      if (now() - began >= SLOW_FAILURE_MS) this.#endpoints.recordTimeout(endpoint);
-      else this.#endpoints.recordFailure(endpoint);
-      return error;
-    }
-    if (!TRANSIENT_STATUSES.has(response.status)) this.#outages.recordServed();
-    endpoint.unreachable = false;
-    this.#endpoints.recordMembers(endpoint, header(response, 'x-raft-members'), response.status < 300);
-    const number = key === undefined ? 1 : this.keys.attempt(key);
-    if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, attempts.inDoubt, number)) {
-      if (key !== undefined) this.keys.noteUnanswered(key);
-      const error = responseError(response);
-      if (error.message.includes(REMOVED)) endpoint.removed ??= 'reported';
-      this.#endpoints.recordFailure(endpoint, error.retryAfterMs);
-      return error;
-    }
-    if (isFull(response)) this.#endpoints.recordFailure(endpoint);
-    else this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
-    if (response.status < 300) {
-      this.#clusterClock.record(header(response, 'x-cluster-date'), now() - began); // a proxy replaces `Date`
-      this.#featureLevel = Math.max(this.#featureLevel, Number(header(response, 'x-feature-level') ?? 1));
-    }
-    return response;
   }
 
   #unavailable(endpoint: Endpoint, cause: Error, outcomeUnknown: boolean): UnavailableError {
@@ -521,6 +441,92 @@ export class Transport {
       `no node served the request (${outcome}); the last attempt went to ${endpoint.url}: ${cause.message}. ${remedy}`,
       { status, requestId, outcomeUnknown, cause },
     );
+  }
+
+  // ----------------------------------------------------------------- special requests
+
+  /** Like `request`, for a POST that only reads. Like a GET, it has no key and joins no batch. */
+  async read({ method, path, body }: Operation, options: ReadOptions): Promise<Reply> {
+    this.#requireActive(options.signal);
+    const request = { method, path, data: encodeBody(body), key: undefined, isRead: true };
+    return this.#send(request, options, {
+      endpoint: options.throughFollower ? this.#endpoints.pickFollower() : undefined,
+    });
+  }
+
+  /**
+   * Sends a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
+   *
+   * It stays open for all of its time, because a retry would start again at the end of a slow node's queue. When half of
+   * the time has passed, a second copy goes to another node, and at three quarters a third. The first outcome counts.
+   * Earlier copies would multiply the load of nodes that are merely slow.
+   */
+  async renew(
+    { method, path, body }: Operation,
+    options: Pick<SendOptions, 'onRemoval'> & { withinMs: number },
+  ): Promise<Reply> {
+    const data = encodeBody(body);
+    const deadline = now() + options.withinMs;
+    const routes: Route[] = [];
+    const ended = new AbortController();
+    let cancelNext = (): void => {};
+    try {
+      const first = await new Promise<Reply>((resolve, reject) => {
+        const start = (endpoint: Endpoint | undefined): void => {
+          const leftMs = deadline - now();
+          const route = { endpoint };
+          routes.push(route);
+          const copy = { method, path, data, key: this.keys.next(), isRenewal: true };
+          this.#send(copy, { ...options, withinMs: leftMs, signal: ended.signal }, route).then(resolve, reject);
+          if (routes.length < RENEWAL_COPIES_MAX && leftMs >= 2 * LAST_ATTEMPT_MS) {
+            cancelNext = startIoTimer(leftMs / 2, () => start(this.#pickOther(routes)));
+          }
+        };
+        start(this.#endpoints.pickFollower());
+      });
+      return { ...first, inDoubt: first.inDoubt || routes.length > 1 };
+    } finally {
+      cancelNext();
+      ended.abort();
+    }
+  }
+
+  /** Records that these nodes keep a renewal waiting, and returns another one if there is any. */
+  #pickOther(routes: Route[]): Endpoint | undefined {
+    const slow = new Set(routes.flatMap(({ endpoint }) => endpoint ?? []));
+    slow.forEach((endpoint) => this.#endpoints.recordTimeout(endpoint));
+    const other = this.#endpoints.pick(slow);
+    if (other === undefined) slow.forEach(({ url }) => this.#http.retire(url)); // a load balancer has other nodes
+    return other;
+  }
+
+  /**
+   * Sends a read-only long poll that the client can do without. It is not retried if a node has no room for it.
+   *
+   * It goes to a follower, which spares the leader the request and keeps the poll open through an election.
+   */
+  async watch({ method, path, body }: Operation, options: SendOptions): Promise<Reply> {
+    this.#requireActive(options.signal);
+    const request = { method, path, data: encodeBody(body), key: undefined, isOptional: true };
+    return this.#send(request, options, { endpoint: this.#endpoints.pickFollower() });
+  }
+
+  // ----------------------------------------------------------------- the client's state
+
+  /** Returns the cluster's time in epoch milliseconds, as `ClusterClock` estimates it. */
+  async clusterTime(signal?: AbortSignal): Promise<number> {
+    if (this.#clusterClock.read() === undefined) await this.request(WHOAMI, { signal });
+    return this.#clusterClock.read()!;
+  }
+
+  /** Shares the cluster's members with the other users of `exchange` from now on. */
+  shareMembers(exchange: MemberExchange): void {
+    this.#endpoints.share(exchange);
+  }
+
+  close(): void {
+    this.#http.close();
+    this.#closing.abort();
   }
 }
 
