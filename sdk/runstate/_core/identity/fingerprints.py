@@ -3,7 +3,8 @@
 A key contains only a bare name and the arguments as JSON. Its format cannot change, because stored results and
 runstate-sdk share it. The fingerprint contains everything else that identifies the call. The cluster stores the first
 fingerprint with the key as opaque text, and returns it to a caller that sends a different one. That caller decides here
-whether it is the same work, and otherwise uses its own key.
+whether it is the same work, and otherwise uses its own key. The cluster cannot decide that, because the rule is not
+equality: a script matches every name under which it can be imported, and `name=` matches any function.
 
 A key can also depend on the plain data in a value that holds other objects too, such as connections and locks. Those
 digests are stored, so a change to how they are computed repeats work.

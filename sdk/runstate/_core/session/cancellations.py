@@ -3,6 +3,9 @@
 One long poll covers a client's work in a space. Periodic reads cover the rest: work that is younger than the poll, and
 all work if the cluster does not offer the poll or has refused it. Neither adds anything to the cluster's log. Errors
 are ignored, because the next renewal reports a cancellation too.
+
+Faster renewals would add log entries instead. In each interval, the client either starts a poll or reads what its open
+poll does not cover, so short jobs cannot multiply the requests.
 """
 
 from __future__ import annotations

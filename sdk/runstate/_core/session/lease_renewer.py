@@ -137,6 +137,8 @@ class LeaseRenewer:
         Renewal continues in the meantime. A result is retried through an outage for as long as the lease is valid.
         Raises LeaseLostError if it is lost, and then goes on offering a result from before the loss in the background.
         After any other error, the lease is still held.
+
+        The cluster rejects renewals once it has the outcome, so only this request's own response can show a loss.
         """
         was_valid = not lease.is_lost
 

@@ -366,6 +366,8 @@ function enableKeepalive(socket: Socket, isPatient: boolean): void {
  * TCP keepalives cover a request that the host has acknowledged. They are not sent while data is unacknowledged, and Node
  * cannot limit that time. If a poll may have been written to a dead connection, a second connection checks the host.
  * A renewal has no such check, which would cost a slow node a connection for each, so it waits for its next copy.
+ *
+ * A poll that closely follows a response skips the check. If the host goes silent in that gap, it waits for its timeout.
  */
 class SilenceCheck {
   #respondedAt = -Infinity;

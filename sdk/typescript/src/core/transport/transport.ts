@@ -63,7 +63,10 @@ export interface SendOptions {
   isAbandoned?: () => boolean;
   /** Receives the explanation whenever an attempt fails and the failing nodes were removed, or may have been. */
   onRemoval?: (explanation: string) => void;
-  /** Called when an attempt fails that may have been applied. A later attempt can still end with a definite error. */
+  /**
+   * Called when an attempt fails that may have been applied. A later attempt can still end with a definite error, if the
+   * process was suspended between the two for longer than the cluster remembers a key.
+   */
   onDoubt?: (() => void) | undefined;
 }
 
@@ -139,7 +142,7 @@ export class Transport {
   #levelRead: Promise<unknown> | undefined;
   #shedAt = -Infinity;
 
-  /** @param neededLevel The feature level below which `request` sends no write. */
+  /** @param neededLevel The feature level below which `request` sends no write. Renewals follow a write, and need none. */
   constructor(config: TransportConfig, warn?: (message: string) => void, outages = new OutageClock(), neededLevel = 1) {
     this.#neededLevel = neededLevel;
     this.#warn = warn;
@@ -170,7 +173,7 @@ export class Transport {
   async request({ method, path, body }: Operation, options: SendOptions = {}): Promise<Reply> {
     this.#requireActive(options.signal);
     if (method === 'GET' || options.holdMs) requireIds(path);
-    const data = body === undefined ? undefined : encodeBody(body);
+    const data = body === undefined ? undefined : encodeBody(body); // before any wait, so the caller may change it
     const key = method === 'GET' ? undefined : (options.idempotencyKey ?? this.keys.next());
     const request = { method, path, data, key };
     if (key !== undefined && this.#featureLevel < this.#neededLevel) options = await this.#checkLevel(options);

@@ -52,6 +52,7 @@ export async function holding<T>(lease: Lease, work: () => T): Promise<Awaited<T
  * Runs a wait that other work must end. The signal that it gets also aborts with a `DeadlockError`.
  *
  * A wait with a timeout or its caller's own signal is left to end that way, because its program may rely on that.
+ * Unlike in Python, an error cannot be both a `DeadlockError` and a `TimeoutError`.
  */
 export async function waiting<T>(
   space: Space,

@@ -3,6 +3,9 @@
  *
  * One long poll covers a client's work in a space. Periodic reads cover the rest: work that is younger than the poll, and
  * all work if the cluster has refused the poll. If both fail, renewal still finds the loss.
+ *
+ * These requests run on the program's event loop, because a signal cannot abort while that is blocked. In blocking code,
+ * `throwIfLost()` therefore sees a cancellation only after the next renewal.
  */
 
 import { LeaseLostError, UnavailableError } from '../../errors.js';

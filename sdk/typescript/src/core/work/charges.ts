@@ -102,7 +102,12 @@ export class Bill {
     this.#charge.space.session.warn(`${failure}: ${error.message}`);
   }
 
-  /** Charges a call that ended with an error. */
+  /**
+   * Charges a call that ended with an error.
+   *
+   * Any abort error costs the reservation. A caller can cancel a request through a signal that the SDK never sees, and
+   * the provider may still bill it.
+   */
   payError(error: unknown, ending: Ending = ALONE): Promise<void> {
     if (this.call.result !== undefined) return this.payResultQuietly(this.call.result.value, ending);
     // If failures were refunded, a loop that retries them would have no rate limit.

@@ -2,8 +2,10 @@
  * Sends the requests with which stacked wrappers end a call, as stages of one operation.
  *
  * An inner wrapper starts its settlement or release, and lets the outer ones continue. The first requests of all that
- * start before the microtask queue drains become the stages. A stage that is not applied is sent by itself, after the
- * wrappers inside it have finished, so its error is handled as in an unmerged call. All these requests are idempotent.
+ * start before the microtask queue drains become the stages, so a slow `cost` function delays no inner release.
+ *
+ * A stage that is not applied is sent by itself, after the wrappers inside it have finished, so its error is handled as
+ * in an unmerged call. All these requests are idempotent.
  */
 
 import { UnavailableError } from '../../errors.js';

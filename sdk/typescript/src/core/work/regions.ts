@@ -3,6 +3,13 @@
  *
  * The SDK's own code unwinds with `Interrupted`. The program's code could catch that, so its promises never settle, and
  * whoever called that code stops waiting for it.
+ *
+ * After a wait, the attempt stays open for `replayTimeout`, and a cut region is left only once it has been idle for
+ * `IDLE_MS`. Other branches thus continue. A region that was left refuses calls, because its wrapper has released what
+ * they rely on.
+ *
+ * A wrapper releases before the attempt ends, because a running step may be waiting for its slot. A wrapper that was not
+ * cut keeps its lease while its function runs, for at most `replayTimeout` after the attempt.
  */
 
 import { callStorage, detach } from '../runtime/call-state.js';

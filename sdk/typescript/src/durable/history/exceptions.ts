@@ -1,6 +1,12 @@
 /**
  * Records a thrown value as JSON, and rebuilds it. The result depends only on the record and the listed classes.
  *
+ * A registry of the classes seen so far would give one class the first time, and another in a fresh process. The live
+ * caller also gets the rebuilt error, so that it takes the path of a replay. A record says whether the original was
+ * final, because the queue's `nonRetryable` may test for a class that is not listed.
+ *
+ * A record has none of the credentials of the attempt's model requests, which a client can add to an error with the URL.
+ *
  * A job can move between the SDKs, so this also reads the errors that the Python SDK has recorded.
  */
 
