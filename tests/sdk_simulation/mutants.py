@@ -148,7 +148,7 @@ MUTANTS = {
     ),
     # A discarded call lost its text, but kept its reasoning and its tools.
     "partial-reset": Mutant(
-        "streams/call_parts.py",
+        "streams/parts.py",
         "reversed(list(self._parts.values())):",
         "list(self._parts.values())[:1]:",
         "agent(step(sequence(stream(), raise_()), attempts=8), streams=True)",

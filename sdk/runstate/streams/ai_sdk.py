@@ -6,8 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from runstate.streams.chat_formats import ChatEncoder, ChatPart, Chunk
-from runstate.streams.sse_formats import error_text, event
+from runstate.streams.sse_formats import ChatEncoder, ChatPart, Chunk, error_text, event
 
 _BLOCKS = {"model": "text", "reasoning": "reasoning"}
 

@@ -12,10 +12,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from runstate._core.identity.keys import hash_args
-from runstate.streams.call_parts import CallParts, ShownTool, short_name
 from runstate.streams.choices import Choice
 from runstate.streams.outbox import Outbox, PartId
-from runstate.streams.parts import Part
+from runstate.streams.parts import CallParts, Part, ShownTool, short_name
 
 
 class JobStream:

@@ -104,7 +104,7 @@ export type { SleepOptions, TogetherOptions } from './runs/timing.js';
 export type { AskOptions } from './steps/asking.js';
 export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './steps/steps.js';
 export type { StreamContent } from './streams/choices.js';
-export type { Piece, StreamOptions } from './streams/pieces.js';
+export type { Piece, StreamOptions } from './streams/subscriptions.js';
 
 export { refusalOf } from './codes.js';
 export type { MeterBudget, MeterLimits } from './llm/accounts/limits.js';

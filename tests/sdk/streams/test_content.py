@@ -16,9 +16,9 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, step
 from runstate._core.runtime.loop import run_sync
 from runstate.llm.adapters.recording.streamed_call import StreamedCall
-from runstate.streams import call_parts
 from runstate.streams.choices import parse_choice
 from runstate.streams.job_streams import JobStream
+from runstate.streams.parts import VALUE_CHARACTERS
 from runstate.testing import server
 from tests.earlier_build import baseline_tree
 from tests.sdk.durable.model_calls.test_model_calls import REQUEST, STREAMED, URL, USAGE, stream_of
@@ -66,7 +66,7 @@ def test_large_arguments_and_results_are_shortened_and_marked():
     call = {"id": "c1", "function": {"name": "refund", "arguments": long}}
     request = {"messages": [{"role": "tool", "tool_call_id": "c1", "content": long}]}
     parts = parts_after(CHOSEN, "chat", [{"choices": [{"message": {"tool_calls": [call]}}]}], request)
-    kept = long[: call_parts.VALUE_CHARACTERS]
+    kept = long[:VALUE_CHARACTERS]
     assert [json.loads(text) for _, _, text in parts] == [
         {"id": "c1", "arguments": kept, "shortened": True},
         {"id": "c1", "result": kept, "shortened": True},

@@ -15,7 +15,7 @@ from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError
 from runstate._core.runtime.loop import run_sync
 from runstate.queues.jobs import sse
-from runstate.streams import chat_formats, sse_formats, subscriptions
+from runstate.streams import sse_formats, subscriptions
 from runstate.streams.ai_sdk import AiSdkEncoder
 from runstate.streams.sse_formats import COMMENT
 from tests.api.support.durable_job import DurableJob
@@ -77,7 +77,7 @@ def test_a_long_answer_of_a_sub_agent_arrives_steadily_at_a_bounded_rate():
     page = {"jobId": "tsk_lead", "pieces": [piece], "more": False}
     sizes = [len(encoder.encode(page, number / 10)) for number in range(5000)]
     assert all(any(sizes[at : at + 7]) for at in range(1200)), "up to 24,000 characters, no pause lasts 0.7 s"
-    assert sum(sizes) / 500 < chat_formats.CHARACTERS_PER_SECOND
+    assert sum(sizes) / 500 < sse_formats.CHARACTERS_PER_SECOND
 
 
 # ---------------------------------------------------------------------- responses

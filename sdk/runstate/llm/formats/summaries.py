@@ -15,8 +15,7 @@ from runstate.durable.history.content import shorten
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
 from runstate.llm.usage import Api
-from runstate.streams.call_parts import StreamedCall, ToolResult
-from runstate.streams.parts import Part
+from runstate.streams.parts import Part, StreamedCall, ToolResult
 
 TEXT_CHARACTERS = 4_000
 ARGUMENT_CHARACTERS = 2_000

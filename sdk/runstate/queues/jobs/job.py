@@ -62,8 +62,7 @@ from runstate.queues.jobs.within import Within
 from runstate.runs.events import RunEvent, run_event
 from runstate.runs.implicit_steps import Sending
 from runstate.runs.run import Run, used_run
-from runstate.streams.pieces import Piece, aiterate, extras, iterate
-from runstate.streams.subscriptions import Subscription, check_cursor
+from runstate.streams.subscriptions import Piece, Subscription, aiterate, check_cursor, extras, iterate
 
 R = TypeVar("R")
 

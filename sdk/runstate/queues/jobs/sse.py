@@ -17,9 +17,8 @@ from runstate.errors import ConfigError, CursorExpiredError, NotFoundError, Runs
 from runstate.queues.jobs.job import Job
 from runstate.streams.ag_ui import AgUiEncoder
 from runstate.streams.ai_sdk import AiSdkEncoder
-from runstate.streams.pieces import extras
 from runstate.streams.sse_formats import COMMENT, COMMENT_SECONDS, Encoder, PiecesEncoder, Reason
-from runstate.streams.subscriptions import Subscription, check_cursor
+from runstate.streams.subscriptions import Subscription, check_cursor, extras
 
 SSE_HEADERS: Mapping[str, str] = MappingProxyType(
     {

@@ -1,8 +1,7 @@
 /** The AI SDK's UI message stream: one message with one step, from the start of the job's stream. */
 
 import { parse, toJson } from '../core/runtime/json.js';
-import { ChatEncoder, type ChatPart, type Chunk } from './chat-formats.js';
-import { type Ending, errorText, event } from './sse-formats.js';
+import { ChatEncoder, type ChatPart, type Chunk, type Ending, errorText, event } from './sse-formats.js';
 
 const BLOCKS: Partial<Record<ChatPart['kind'], string>> = { model: 'text', reasoning: 'reasoning' };
 

@@ -8,10 +8,9 @@
 import { randomBytes } from 'node:crypto';
 import { hashArguments } from '../core/identity/keys.js';
 import type { Wire } from '../core/transport/routes.js';
-import { CallParts, shortName, type ShownTool } from './call-parts.js';
 import type { Choice } from './choices.js';
 import type { Outbox, PartId } from './outbox.js';
-import { Part } from './parts.js';
+import { CallParts, Part, shortName, type ShownTool } from './parts.js';
 
 /**
  * The parts of one delivery.

@@ -1,7 +1,12 @@
-/** One part of a job's stream, which sends only the text that differs from what the stream already has. */
+/** Writes the parts of a job's stream: a single one, and all those of a model call. */
 
 import { endsInsidePair, type Outbox, type PartId, STREAM_CHARACTERS_MAX } from './outbox.js';
 
+const VALUE_CHARACTERS = 8000; // of arguments or a result. Even with escapes, their piece fits into one write.
+const NAME_CHARACTERS = 256;
+const RESULT_SUFFIX = '.result'; // of its call's key
+
+/** One part, which sends only the text that differs from what the stream already has. */
 export class Part {
   readonly #outbox: Outbox;
   #text: string;
@@ -73,4 +78,139 @@ export class Part {
     this.#highSurrogate = endsInsidePair(text) ? text.slice(-1) : '';
     return text.slice(0, text.length - this.#highSurrogate.length).toWellFormed();
   }
+}
+
+/** A call as the provider has described it. `id` may be empty, and need not be unique. */
+export interface StreamedCall {
+  id: string;
+  name: string;
+  arguments: string;
+}
+
+/** A result in a request. `call` has what that request says about the call, so any of its fields may be empty. */
+export interface ToolResult {
+  call: StreamedCall;
+  text: string;
+  isError: boolean;
+}
+
+/** A tool call in the stream. `id` is unique in the job. */
+export class ShownTool {
+  hasResult = false;
+
+  constructor(
+    readonly id: string,
+    readonly call: StreamedCall,
+    public result: Part,
+  ) {}
+
+  /** A framework may invent an ID for a call without one. A request may also omit the call, and so its name. */
+  canHave({ call: { id, name } }: ToolResult): boolean {
+    if (name === '') return id !== '' && shortName(id) === this.call.id;
+    return name === this.call.name && ['', shortName(id)].includes(this.call.id);
+  }
+
+  show(text: string, isError = false): void {
+    this.hasResult = true;
+    this.result.set(encode(this.id, 'result', text, isError ? { isError } : {}));
+  }
+}
+
+/**
+ * The parts of one model call: its text, its reasoning, its tool calls and their results. They are reset together.
+ *
+ * `id` is that of the call's text. The keys of its other parts begin with that key and a dot.
+ */
+export class CallParts {
+  tools: ShownTool[] = [];
+  readonly #outbox: Outbox;
+  readonly #parts = new Map<string, Part>();
+
+  constructor(
+    outbox: Outbox,
+    readonly id: PartId,
+  ) {
+    this.#outbox = outbox;
+  }
+
+  add(kind: PartId['kind'], name?: string): Part {
+    const key = kind === 'model' ? this.id.key : `${this.id.key}.${this.#parts.size}`;
+    return this.#keep(new Part(this.#outbox, { ...this.id, key, kind, name }));
+  }
+
+  /** Shows a tool call. It keeps the provider's ID, unless that is empty or used. */
+  addTool(given: StreamedCall, usedIds: ReadonlySet<string>): ShownTool {
+    const call = { id: shortName(given.id), name: shortName(given.name), arguments: given.arguments };
+    const part = this.add('tool', call.name);
+    const isUsable = call.id !== '' && !usedIds.has(call.id);
+    const id = isUsable ? call.id : `call_${part.id.key.replace('.', '_')}`;
+    part.set(encode(id, 'arguments', call.arguments, isUsable ? {} : { providerId: call.id }));
+    return this.#addShown(part.id, id, call);
+  }
+
+  /** Takes over a part that the stream has. A result follows its call. */
+  restore(part: Part, text: string): void {
+    this.#keep(part);
+    if (part.id.kind === 'tool') {
+      const fields = JSON.parse(text) as { id: string; providerId?: string; arguments: string };
+      const call = { id: fields.providerId ?? fields.id, name: part.id.name ?? '', arguments: fields.arguments };
+      this.#addShown(part.id, fields.id, call);
+    }
+    const tool = this.tools.find(({ result }) => result.id.key === part.id.key);
+    if (tool !== undefined) {
+      tool.result = part;
+      tool.hasResult = true;
+    }
+  }
+
+  /** Marks the end of its parts, and returns whether any has text. */
+  end(): boolean {
+    return [...this.#parts.values()].map((part) => part.end()).includes(true);
+  }
+
+  clear(): void {
+    this.tools = [];
+    // In reverse, so that no reader has a result without its call.
+    for (const part of [...this.#parts.values()].reverse()) part.set('');
+  }
+
+  #keep(part: Part): Part {
+    this.#parts.set(part.id.key, part);
+    return part;
+  }
+
+  #addShown(part: PartId, id: string, call: StreamedCall): ShownTool {
+    const result = new Part(this.#outbox, { ...part, key: part.key + RESULT_SUFFIX, kind: 'tool-result' });
+    const tool = new ShownTool(id, call, this.#keep(result));
+    this.tools.push(tool);
+    return tool;
+  }
+}
+
+/** Gives each result to its call. If the IDs leave a choice, the arguments decide, and then the order. */
+export function showResults(tools: readonly ShownTool[], results: readonly ToolResult[]): void {
+  const left = new Set([...tools].reverse());
+  const matches: [ShownTool, ToolResult][] = [];
+  for (const result of [...results].reverse()) {
+    const rank = (tool: ShownTool): number =>
+      2 * Number(tool.call.arguments === result.call.arguments) + Number(!tool.hasResult);
+    const [tool] = [...left].filter((each) => each.canHave(result)).sort((a, b) => rank(b) - rank(a));
+    if (tool === undefined) continue;
+    left.delete(tool);
+    matches.unshift([tool, result]);
+  }
+  for (const [tool, { text, isError }] of matches) tool.show(text, isError);
+}
+
+export function shortName(name: string): string {
+  return firstCharacters(name, NAME_CHARACTERS).toWellFormed();
+}
+
+function firstCharacters(text: string, count: number): string {
+  return text.length <= count ? text : [...text.slice(0, 2 * count)].slice(0, count).join('');
+}
+
+function encode(id: string, name: string, value: string, marks: object): string {
+  const kept = firstCharacters(value, VALUE_CHARACTERS);
+  return JSON.stringify({ id, [name]: kept.toWellFormed(), ...marks, ...(kept !== value && { shortened: true }) });
 }

@@ -8,9 +8,8 @@ from runstate.durable.state.routines import Routine
 from runstate.llm.formats.fields import Json
 from runstate.llm.formats.summaries import Summary, latest_results, reasoning_in
 from runstate.llm.usage import Api
-from runstate.streams.call_parts import show_results
 from runstate.streams.job_streams import JobStream, hash_text
-from runstate.streams.parts import Part
+from runstate.streams.parts import Part, show_results
 
 
 class StreamedCall:

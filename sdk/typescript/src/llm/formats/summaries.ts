@@ -7,8 +7,7 @@
 
 import { tryJson } from '../../core/runtime/json.js';
 import { shorten, type StoredSummary } from '../../durable/history/content.js';
-import type { StreamedCall, ToolResult } from '../../streams/call-parts.js';
-import type { Part } from '../../streams/parts.js';
+import type { Part, StreamedCall, ToolResult } from '../../streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
 import { at, countAt, isObject, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';

@@ -50,8 +50,16 @@ import {
 import { checkAfter, type EventsOptions, type RunEvent } from '../../runs/events.js';
 import { sendAsStep } from '../../runs/implicit-steps.js';
 import { usedRun } from '../../runs/run.js';
-import { EXTRAS, extrasOf, iterate, type Piece, type StreamOptions } from '../../streams/pieces.js';
-import { checkCursor, type Extra, Subscription } from '../../streams/subscriptions.js';
+import {
+  checkCursor,
+  type Extra,
+  EXTRAS,
+  extrasOf,
+  iterate,
+  type Piece,
+  type StreamOptions,
+  Subscription,
+} from '../../streams/subscriptions.js';
 import { failureText, jobStatus, type JobStatus, nextJobPage, positionAfter } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
 import { type AnswerOptions, listQuestions, type QuestionRow, type QuestionsOptions } from './question-rows.js';

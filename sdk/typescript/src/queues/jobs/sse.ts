@@ -7,9 +7,15 @@ import { LinkedController, onAbort, withController } from '../../core/runtime/si
 import { ConfigError, CursorExpiredError, NotFoundError } from '../../errors.js';
 import { AgUiEncoder } from '../../streams/ag-ui.js';
 import { AiSdkEncoder } from '../../streams/ai-sdk.js';
-import { type ExtraOptions, EXTRAS, extrasOf } from '../../streams/pieces.js';
 import { COMMENT, COMMENT_MS, type Encoder, PiecesEncoder, type Reason } from '../../streams/sse-formats.js';
-import { checkCursor, type Extra, type Subscription } from '../../streams/subscriptions.js';
+import {
+  checkCursor,
+  type Extra,
+  type ExtraOptions,
+  EXTRAS,
+  extrasOf,
+  type Subscription,
+} from '../../streams/subscriptions.js';
 import { Job } from './job.js';
 
 /** The headers of a response whose body is from `sse`. */

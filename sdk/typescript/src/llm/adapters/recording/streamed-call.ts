@@ -1,10 +1,9 @@
 /** Puts what a program has chosen of one live model call into its job's stream. */
 
 import type { Routine } from '../../../durable/state/routines.js';
-import { type CallParts, showResults } from '../../../streams/call-parts.js';
 import { type Choice, onlyNamedTools, showsTool } from '../../../streams/choices.js';
 import { hashText, type JobStream } from '../../../streams/job-streams.js';
-import type { Part } from '../../../streams/parts.js';
+import { type CallParts, type Part, showResults } from '../../../streams/parts.js';
 import type { Json } from '../../formats/fields.js';
 import { latestResults, reasoningIn, Summary } from '../../formats/summaries.js';
 import type { Api } from '../../usage.js';
