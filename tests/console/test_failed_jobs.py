@@ -133,15 +133,3 @@ def test_retry_all_leaves_sub_agents_out_unless_they_are_chosen(console, server,
             console.dialog.get_by_label("Sub-agents").select_option(choice)
         console.dialog.get_by_role("button", name="Retry all").click()
         console.expect_toast(toast)
-
-
-def test_a_job_and_its_failure_hook_link_to_each_other(console, server, swarm):
-    job = DurableJob(swarm.do).add_hook().start()
-    job.fail()
-    hook = job.start_hook()
-    swarm.do("POST", f"/messages/{hook['messageId']}/nack", {"token": hook["token"], "retry": False})
-    console.sign_in(server.api_key)
-    console.open("tasks", job.id)
-    expect(console.main).to_contain_text("Its failure hook has failed. A retry has to wait")
-    console.main.get_by_role("link", name="failure hook").click()
-    expect(console.main).to_contain_text("This is the failure hook of another job.")

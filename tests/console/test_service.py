@@ -117,7 +117,7 @@ def test_a_request_shows_its_jobs_timeline_and_spending_at_any_age(console: Scre
         assert ("no longer retained" in console.main.inner_text()) == (key == "old")
     expect(console.main.get_by_role("treeitem").nth(1)).to_contain_text(f"req-{REQUESTS - 1}")
     console.page.get_by_label("State", exact=True).select_option("FAILED")
-    expect(console.main).to_contain_text("No jobs in this state.")
+    expect(console.main).to_contain_text("No matching jobs.")
     console.page.set_viewport_size(PHONE)
     assert console.overflow() <= 0
     console.page.set_viewport_size(DESK)

@@ -52,10 +52,19 @@ let refreshing = false;
 let typing = null; // the timer that applies a filter
 let dirty = false; // an event has arrived since the last refresh began
 
+/** Decode a part of a path. One that is malformed stays as it is, and the node then rejects it. */
+function decodePart(part) {
+  try {
+    return decodeURIComponent(part);
+  } catch {
+    return part;
+  }
+}
+
 function parseRoute() {
   const [path, query] = location.hash.slice(2).split(/\?(.*)/);
-  const [first, ...args] = path.split('/').map(decodeURIComponent);
-  const known = first in ROUTES ? first : '';
+  const [first, ...args] = path.split('/').map(decodePart);
+  const known = Object.hasOwn(ROUTES, first) ? first : '';
   const view = (args.length && DETAIL_VIEWS[known]) || ROUTES[known];
   return { first: known, args, path, view, query: Object.fromEntries(new URLSearchParams(query)) };
 }
@@ -118,6 +127,7 @@ async function visit(typed = false) {
     document.querySelector('[data-filter]')?.scrollIntoView({ block: 'center' });
   else if (!same) {
     scrollTo(0, 0);
+    if (here.query.state === 'DECLINED') document.querySelector('[data-filter]')?.scrollIntoView(); // from an alert
     if (!first) document.querySelector('h1')?.focus({ preventScroll: true });
   }
 }
@@ -197,7 +207,7 @@ async function submitKey(key) {
   } catch (error) {
     const text =
       error.status === 401
-        ? 'Invalid API key. It may have been revoked or have expired.'
+        ? 'Invalid API key. It may be mistyped or in quotes, or have been revoked or have expired.'
         : error.status
           ? error.message
           : 'The node did not respond.';

@@ -1,5 +1,5 @@
 // The layout around every view: navigation, the connection status, and the loading and error pages.
-import { session } from './lib/api.js';
+import { hasPermission, session } from './lib/api.js';
 import { clock } from './lib/clock.js';
 import { capitalize, num, pluralize } from './lib/format.js';
 import { h } from './lib/html.js';
@@ -14,6 +14,12 @@ export const NAV = [
 
 const PARENTS = { tasks: 'runs', claims: 'runs', messages: 'queues', spending: 'capacity', storage: 'capacity' };
 
+/** The style sheet shows a notice only on a page with a button that needs its permission. */
+const permissionNotices = () =>
+  ['work', 'content', 'resource_config', 'admin'].filter((name) => !hasPermission(name)).map((name) =>
+    h`<p class="lacks" data-lacks="${name}">Some actions on this page are disabled, because this API key lacks the
+      <code>${name}</code> permission. ${button('signOut', 'Use another key', 'quiet')}</p>`);
+
 /** Wrap a view's content. live: auto-refresh is on. lost: the node is unreachable. alerts: the number of alerts.
  *  others: the URLs of the other nodes. shownAt: when the content was loaded. */
 export function layout(content, first, path, { live, lost, alerts, others, shownAt }) {
@@ -21,7 +27,7 @@ export function layout(content, first, path, { live, lost, alerts, others, shown
   const badge = alerts > 0 && h`<em aria-label="${pluralize(alerts, 'alert')}">${alerts}</em>`;
   const nav = NAV.map(
     ([target, title, shape]) =>
-      h`<a href="${to(target)}" ${target === current && h`aria-current="page"`}>${icon(shape)}${title}${
+      h`<a href="${to(target)}" ${target === current && h`aria-current="page"`}>${icon(shape)}<span>${title}</span>${
         !target && badge}</a>`,
   );
   const elsewhere = others.map((url) => link(`${url}/console`, url.replace(/^https?:\/\//, '')));
@@ -38,6 +44,7 @@ export function layout(content, first, path, { live, lost, alerts, others, shown
 ${lost && h`<p class="stale" role="alert"><b>This node is not responding.</b> Showing data from ${
   clock(shownAt)}. Retrying every few seconds.${elsewhere.length > 0 && h` You can also open the console on ${
     elsewhere.map((one, i) => [i > 0 && ' or ', one])}.`}</p>`}
+<div class="notices">${permissionNotices()}</div>
 <main id="main" data-key="main-${path}" tabindex="-1" aria-busy="${String(lost)}">${content}</main>`;
 }
 
@@ -50,6 +57,9 @@ export function failed(error) {
   if (error.status === 404) {
     const text = `${capitalize(error.message)}. It may be past its retention period or belong to another space.`;
     return h`${head('Not found', text)}${link('#/', 'Go to overview', 'btn')}`;
+  }
+  if (error.status === 400) {
+    return h`${head('Invalid address', `${capitalize(error.message)}.`)}${link('#/', 'Go to overview', 'btn')}`;
   }
   if (error.status === 403) {
     return h`${head('Permission denied', `${capitalize(error.message)}.`)}${button('signOut', 'Use another key',

@@ -5,6 +5,7 @@ key and then calls the API like any other client. It displays keys, names and er
 Security Policy allows only these scripts, and only HTML created by the Trusted Types policy in `lib/html.js`.
 """
 
+import json
 from collections.abc import Iterator, Mapping
 from functools import cache
 from hashlib import blake2b
@@ -14,6 +15,7 @@ from importlib.resources.abc import Traversable
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import Page
+from runstate_statemachine.core.declarations import EVENT_TYPES
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 
 PAGE = "index.html"
@@ -57,17 +59,21 @@ _FILE_ROUTES = (
 @cache  # `runstate.testing` builds a server for each test
 def _pages() -> Mapping[tuple[str, ...], tuple[str, Page]]:
     """Return each file's ETag and response, by its path."""
-    return {path: (tag, page) for path, tag, page in _load(files("runstate_api").joinpath("console"), ())}
+    meanings = _tagged("application/json", json.dumps(EVENT_TYPES, sort_keys=True).encode())
+    return {("event_types.json",): meanings, **dict(_load(files("runstate_api").joinpath("console"), ()))}
 
 
-def _load(folder: Traversable, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str, Page]]:
+def _load(folder: Traversable, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], tuple[str, Page]]]:
     for entry in folder.iterdir():
         if entry.is_dir():
             yield from _load(entry, (*path, entry.name))
         elif content_type := CONTENT_TYPES.get(entry.name.rpartition(".")[2]):
-            body = entry.read_bytes()
-            tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
-            yield (*path, entry.name), tag, Page(200, content_type, body, f"{_HEADERS}ETag: {tag}\r\n")
+            yield (*path, entry.name), _tagged(content_type, entry.read_bytes())
+
+
+def _tagged(content_type: str, body: bytes) -> tuple[str, Page]:
+    tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
+    return tag, Page(200, content_type, body, f"{_HEADERS}ETag: {tag}\r\n")
 
 
 class ConsolePage:

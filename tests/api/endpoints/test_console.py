@@ -23,8 +23,8 @@ def name_of(file: Path) -> str:
 
 
 def imports() -> dict[Path, set[Path]]:
-    """The files that each script imports."""
-    pattern = re.compile(r"""\b(?:from|import)\s*\(?['"](\.[^'"]+)['"]""")
+    """The files that each script imports. The node generates `event_types.json`."""
+    pattern = re.compile(r"""\b(?:from|import)\s*\(?['"](\.[^'"]+)(?<!event_types\.json)['"]""")
     return {
         file: {(file.parent / target).resolve() for target in pattern.findall(file.read_text("utf-8"))}
         for file in FILES

@@ -12,6 +12,7 @@ REQUESTS = {
     "send": ("tasks.send", {"topic": "chat", "data": 1}),
     "retry": ("tasks.retry", {}),
     "retry-from-step": ("tasks.retry", {"from_step": 2}),
+    "fork": ("tasks.fork", {"from_step": 1}),
 }
 
 
@@ -42,12 +43,12 @@ CASES = {
     "paused": ("NOTIFY", Bookings.pause, ["cancel", "wake", "send"]),
     "declined": ("NOTIFY", lambda *given: nack(*given, decline={"build": "new"}), ["cancel", "wake", "send"]),
     "succeeded": ("NOTIFY", Bookings.complete, []),
-    "failed": ("NOTIFY", Bookings.fail, ["send", "retry", "retry-from-step"]),
-    "cancelled": ("NOTIFY", Bookings.cancel, ["send", "retry", "retry-from-step"]),
-    "failed in a stopped run": ("NOTIFY", stop_failed, []),
-    "to be undone": ("UNDO", Bookings.fail, []),
-    "failed undo": ("UNDO", fail_hook, []),
-    "undone": ("UNDO", complete_hook, ["retry"]),
+    "failed": ("NOTIFY", Bookings.fail, ["send", "retry", "retry-from-step", "export", "fork"]),
+    "cancelled": ("NOTIFY", Bookings.cancel, ["send", "retry", "retry-from-step", "export", "fork"]),
+    "failed in a stopped run": ("NOTIFY", stop_failed, ["export"]),
+    "to be undone": ("UNDO", Bookings.fail, ["export"]),
+    "failed undo": ("UNDO", fail_hook, ["export"]),
+    "undone": ("UNDO", complete_hook, ["retry", "export"]),
 }
 
 
@@ -63,7 +64,7 @@ def test_an_action_is_listed_exactly_if_it_is_accepted(case, action):
     assert listed["accepted"] == expected
     assert listed.get("startsOver", False) == (on_failure == "UNDO")
     name, fields = REQUESTS[action]
-    result = jobs.driver.do(name, task_id=task, **fields)
+    result = jobs.driver.do(name, task_id=task, actor=jobs.driver.key("support", "work", "content"), **fields)
     assert (not result.code) == (action in expected)
     if action == "retry" and "obstacle" in listed:
         assert result.message.endswith(listed["obstacle"])

@@ -8,7 +8,9 @@ const FEATURE_LEVEL = 9; // which the cluster must have before the console chang
  *  entry: the highest Raft log index seen in a response. featureLevel: the cluster's, from the last response. */
 export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0, featureLevel: 1 };
 export const storedKey = () => sessionStorage.getItem(KEY);
-export const hasPermission = (permission) => session.whoami?.permissions.includes(permission) ?? false;
+/** `admin` includes `content`, but no other permission. */
+export const hasPermission = (needed) =>
+  session.whoami?.permissions.some((held) => held === needed || (held === 'admin' && needed === 'content')) ?? false;
 
 export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {
@@ -20,6 +22,8 @@ export class ApiError extends Error {
 const TIMEOUT_MS = 15000; // longer than the 8 s for which a node waits for a leader
 
 export async function send(method, path, { body, idempotencyKey, key = storedKey(), signal, headers } = {}) {
+  // `fetch` rejects some characters in a header, such as curly quotes, with the same error as an unreachable node.
+  if (/[^ -~]/.test(key)) throw new ApiError(401, { code: 'UNAUTHENTICATED', message: 'invalid character in the key' });
   const response = await fetch(path, {
     method,
     body: body && JSON.stringify(body),

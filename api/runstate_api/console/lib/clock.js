@@ -25,6 +25,9 @@ export function span(ms) {
   return days < 2 ? `${hours} h ${String(m % 60).padStart(2, '0')} m` : `${days} days`;
 }
 
+/** Like `span`, with hundredths below ten seconds. */
+export const preciseSpan = (ms) => (ms < 10000 ? `${(ms / 1000).toFixed(2)} s` : span(ms));
+
 /** Format a positive number of seconds without rounding: "1 d", "2 h 30 m". */
 export const exactSpan = (s) =>
   [[s / 86400, 'd'], [(s / 3600) % 24, 'h'], [(s / 60) % 60, 'm'], [s % 60, 's']]

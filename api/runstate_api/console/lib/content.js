@@ -4,7 +4,7 @@ import { at, exactNumbers, get, hasPermission } from './api.js';
 
 const BYTES_MAX = 16 << 20; // of one record, after decompression
 
-export const canReadContent = () => hasPermission('content') || hasPermission('admin');
+export const canReadContent = () => hasPermission('content');
 
 const STORED = { omitted: 'it is in the payload store, which `runstate explain --content` can read' };
 

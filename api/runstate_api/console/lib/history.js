@@ -28,6 +28,7 @@ function markAbandonedWaits(records) {
 }
 
 /** Return the `records` and `messages` in order, the number of `discards` and `keptUntil`, or null without a history.
+ *  In a fork, the records up to the number `inherited` are copies.
  *  A repeated call reads only the pages with new or open entries. A discard can change any record or received message,
  *  so it causes one full read. */
 export async function loadHistory(task) {
@@ -46,11 +47,12 @@ export async function loadHistory(task) {
       continue;
     }
     history.keptUntil = page.keptUntil;
+    history.inherited = page.inherited ?? 0;
     for (const list of ['records', 'messages']) for (const entry of page[list]) history[list].set(entry.number, entry);
   }
   known = history;
-  const { records, messages, discards, keptUntil } = history;
-  return { records: markAbandonedWaits([...records.values()]), messages: [...messages.values()], discards, keptUntil };
+  const records = markAbandonedWaits([...history.records.values()]);
+  return { ...history, records, messages: [...history.messages.values()] };
 }
 
 export const messagesIn = ({ messages }, state) => messages.filter((message) => message.state === state);

@@ -36,12 +36,18 @@ const SCHEDULED = /^schedule:[0-9a-f]{24}:/; // the start of a key that a schedu
 // A label that the server made from the input, as far as its text shows: JSON other than a string, or shortened.
 const PREVIEW = /^(\{ ?["}].*|\[.*\]|-?\d[\d.]*|true|false)$|…\[[0-9a-f]{6}\]…/;
 
+/** Drop the braces and quotes of an object's preview. It cannot be parsed, because it may be shortened. */
+const withoutJson = (label) =>
+  /^\{ ?"/.test(label)
+    ? label.replace(/^\{ ?|"? ?\}$|"(?= ?\})/g, '').replace(/"?, ?(?="\w+":)/g, ', ').replace(/"(\w+)": ?"?/g, '$1: ')
+    : label;
+
 /** The name of a task or other work, from any response or event that describes it. That is its label, unless the label
  *  only previews the input and the key is readable. A hash is abbreviated. */
 export function taskName(work) {
   const key = work.taskKey ?? work.workKey ?? work.key ?? work.name;
   const byKey = key && !HASHED.test(key) && !SCHEDULED.test(key) && PREVIEW.test(work.label ?? '');
-  return ((byKey ? key : work.label) ?? key ?? work.id ?? '').replace(HASHED, '$1…');
+  return ((byKey ? key : work.label && withoutJson(work.label)) ?? key ?? work.id ?? '').replace(HASHED, '$1…');
 }
 /** The name of a run or, for one without a name or key such as a task group's, of its nearest ancestor with one. */
 export const nearestRunName = (id) => [...ancestors(id), runs.get(id)].map(nameAndKey).findLast(Boolean) ?? shortId(id);

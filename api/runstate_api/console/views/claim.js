@@ -1,5 +1,5 @@
 // Claim page: the current holder, previous holders and waiters.
-import { at, get, hasPermission } from '../lib/api.js';
+import { at, get } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
 import { h } from '../lib/html.js';
 import { ancestors, loadRuns, runName } from '../lib/names.js';
@@ -59,7 +59,7 @@ function show({ claim, waiters, events }, [scopeId, key]) {
       'Force release…',
       'danger',
       [scopeId, key, claim.generation, claim.holder, waiters[0]?.holder ?? ''],
-      !hasPermission('admin') && 'admin',
+      'admin',
     );
   const waiterItems = waiters.map(
     (waiter) => h`<li data-key="${waiter.waiterId}"><b class="id">${waiter.holder}</b>${mut(ago(waiter.since))}</li>`,

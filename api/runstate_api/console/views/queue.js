@@ -1,5 +1,5 @@
 // Queue page: depth, blocking reason, settings, failed jobs, partitions, schedules, dead letters and tasks.
-import { at, find, get, hasPermission } from '../lib/api.js';
+import { at, find, get } from '../lib/api.js';
 import { ago, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
@@ -61,8 +61,8 @@ function group({ reason, count, messages }, i, queue) {
   ]);
   return h`<details class="grp" data-key="${reason}" ${!i && 'open'}><summary><b>${reason}</b>${
     mut(num(count))}</summary>
-<div class="acts">${button('requeue', `Requeue ${num(count)}…`, '', args, !hasPermission('work') && 'work')}${
-  button('discard', `Discard ${num(count)}…`, 'danger', args, !hasPermission('work') && 'work')}</div>
+<div class="acts">${button('requeue', `Requeue ${num(count)}…`, '', args, 'work')}${
+  button('discard', `Discard ${num(count)}…`, 'danger', args, 'work')}</div>
 ${table(['Message', '#Attempts', '#Failed'], rows, 'dead')}${count > messages.length && emptyState(`Showing the first ${
   messages.length} of ${num(count)}.`)}</details>`;
 }

@@ -1,5 +1,5 @@
 // Queues page: the depth, failed jobs, dead letters and blocking reason of each queue.
-import { all, hasPermission } from '../lib/api.js';
+import { all } from '../lib/api.js';
 import { ago, now, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { num, pluralize } from '../lib/format.js';
@@ -41,7 +41,7 @@ export function blockedReason(queue) {
 /** The button that pauses or resumes a queue. */
 export function pauseButton({ mailboxId, paused }) {
   const [action, label] = paused ? ['resumeQueue', 'Resume…'] : ['pauseQueue', 'Pause…'];
-  return button(action, label, '', [mailboxId], !hasPermission('resource_config') && 'resource_config');
+  return button(action, label, '', [mailboxId], 'resource_config');
 }
 
 const failures = (n) => (n ? h`<b class="badt">${num(n)}</b>` : (n ?? '–'));

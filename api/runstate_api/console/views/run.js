@@ -1,6 +1,6 @@
 // Run page: status, failed jobs, run tree, timeline, and tabs for waiters, tasks, workers, synchronization
 // and spending.
-import { at, find, get, hasPermission } from '../lib/api.js';
+import { at, find, get } from '../lib/api.js';
 import { ago, left, ms, span } from '../lib/clock.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
@@ -163,7 +163,7 @@ function show(data, _, query) {
     spent && `Spent ${data.spending.partial ? 'at least ' : ''}${spent}. `}${id(scope.id)}`;
   const acts = h`<div class="acts">${link(`${to('events')}?run=${scope.id}`, 'Events', 'btn')}${
     family.children.get(scope.id).length > 0 && link(to('runs', { parent: scope.id }), 'Child runs', 'btn')}${
-    !over && button('cancelRun', 'Cancel run…', 'danger', [scope.id], !hasPermission('work') && 'work')}</div>`;
+    !over && button('cancelRun', 'Cancel run…', 'danger', [scope.id], 'work')}</div>`;
   return h`${crumbs(link(to('runs'), 'Runs'), ...ancestors(scope.id).map((run) => link(to('runs', run.id),
     runName(run.id))))}
 ${head(h`${runName(scope.id)} ${state(scope.effective)}`, sub, acts)}

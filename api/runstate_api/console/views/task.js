@@ -1,25 +1,25 @@
 // Task and message pages: status, questions, stream, latest event, input, error, steps, attempts, generations,
 // result and requirements.
-import { at, exactNumbers, find, get, hasPermission } from '../lib/api.js';
+import { at, exactNumbers, find, get } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
-import { loadHistory, waitAt } from '../lib/history.js';
+import { loadHistory } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { loadStream, pollStream } from '../lib/job_stream.js';
 import { ancestors, kindName, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/common/alerts.js';
 import { applicationType } from '../components/common/event_row.js';
+import { attempts, reasonText } from '../components/jobs/attempts.js';
 import { ancestorPath, childrenSection, costNote, loadFamily } from '../components/jobs/family.js';
 import { historySection } from '../components/jobs/history.js';
 import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadOpenRows } from '../components/jobs/step_content.js';
 import { streamSection } from '../components/jobs/stream.js';
-import { taskButtons } from '../components/jobs/task_actions.js';
+import { workButtons } from '../components/jobs/task_actions.js';
 import { isPaused, taskState, waitBanners } from '../components/jobs/waits.js';
 import {
-  banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
-  withCode,
+  banner, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to, withCode,
 } from '../components/common/widgets.js';
 
 const EVENTS_MAX = 200;
@@ -47,7 +47,7 @@ const load =
     const alert = needed.attention.find((one) => one.kind === 'STUCK' && one.id === workId);
     return {
       kind,
-      work,
+      work: { ...work, actions: why?.actions },
       why,
       events: past.events,
       // For a message, the node knows only that its run has lost events.
@@ -65,92 +65,41 @@ const load =
     };
   };
 
-const REASONS = {
-  attempts_exhausted: 'No attempts are left.', rejected: 'The worker rejected it without an error message.',
-  group_finalized: 'Its gather ended before it did.',
-};
 const REOPEN_ADVICE = ' If the gather has a name and failed, retrying the job that called it runs this one again.';
-const reasonText = (reason) => REASONS[reason] ?? reason.replace(/^handler_error: /, '');
 
-const ENDS = {
-  lapsed: ['LOST', 'lease expired', () => 'The worker did not renew its lease in time. A late result is rejected.'],
-  retried: ['FAILED', 'returned to the queue', (p) => p.error ?? 'The worker reported no error.'],
-  failed: ['FAILED', 'failed', (p) => p.error ?? reasonText(p.reason)],
-  dead: ['FAILED', 'dead-lettered', (p) => reasonText(p.reason)],
-  succeeded: ['SUCCEEDED', 'succeeded', () => 'The result was recorded.'],
-  completed: ['SUCCEEDED', 'succeeded', () => 'The worker acknowledged the message.'],
-  cancelled: ['CANCELLED', 'cancelled', (p) => reasonText(p.reason ?? '')],
-  expired: ['EXPIRED', 'expired', () => 'The deadline passed.'],
-};
-
-/** End the last delivery as postponed. It gives up its number, and replaces a postponement that directly precedes it,
- *  so that a job that polls does not fill the page. */
-function postpone(found, to, delayMs, history) {
-  const { number, who, from } = found.pop();
-  const count = found.at(-1)?.state === 'POSTPONED' ? found.pop().count + 1 : 1;
-  const wait = history && delayMs > 0 && waitAt(history, to);
-  const awaited = wait?.isQuestion ? 'the answer to a question' : 'a message';
-  const length = wait ? `until ${awaited}` : `for ${history ? 'up to ' : ''}${span(delayMs)}`;
-  const why = `Paused ${count > 1 ? `${count} times, last ` : ''}${length}. This used no attempt.`;
-  found.push({ key: `before-${number}`, who, from, to, state: 'POSTPONED', why, count });
-}
-
-/** Reconstruct the deliveries from their start and end events, newest first. */
-function attempts(events, work, alert, history) {
-  const found = [];
-  for (const { type, payload, createdAt } of events) {
-    const verb = type.split('.')[1];
-    if (verb === 'started' || verb === 'delivered') {
-      found.push({
-        number: payload.attempt,
-        who: payload.holder,
-        from: createdAt,
-        state: alert ? 'STUCK' : 'HELD',
-        word: 'running',
-      });
-    } else if (verb === 'postponed' && found.length) {
-      postpone(found, createdAt, payload.delayMs, history);
-    } else if (payload.undelivered) {
-      found.pop(); // the worker never got it, so it used no attempt
-    } else if (verb === 'woken' && found.at(-1)?.state === 'POSTPONED') {
-      found.at(-1).word = 'paused, then woken';
-    } else if (ENDS[verb] && found.length && !found.at(-1).to) {
-      const [state, word, why] = ENDS[verb];
-      Object.assign(found.at(-1), { to: createdAt, state, word, why: why(payload) });
-    }
-  }
-  if (!found.length && work.attempt && work.startedAt && (work.endedAt || work.holder)) {
-    const [who, from, state] = [work.lastHolder, work.startedAt, work.holder ? 'HELD' : work.state];
-    found.push({ number: work.attempt, who, from, to: work.endedAt, state, why: 'Its events are no longer retained.' });
-  }
-  const current = found.at(-1);
-  if (current && !current.to) current.why = h`Lease expires in ${left(work.leaseExpiresAt)} unless renewed.`;
-  return found.reverse();
-}
 export const entryTimes = (entry) =>
   h`${time(entry.from)}<span>${entry.to ? span(ms(entry.to) - ms(entry.from)) : h`for ${ago(entry.from)}`}</span>`;
 
-function requirementList({ pools, quotas, budgets }, workLimit, known) {
-  const priced = (needed) => {
+const resourceLink = (name) => link(to('capacity', { find: name }), name);
+
+/** A job takes these when it starts, so the texts hold for one that waits, runs or has ended. */
+function requirementList({ pools = [], quotas = [], budgets = [] }, workLimit, known) {
+  const price = (needed) => {
     const budget = known.find((one) => one.name === needed.name);
-    return `${amountOf(needed, 'reserve', budget?.scale ?? 0, budget?.currency)} reserved from budget ${needed.name}`;
+    return amountOf(needed, 'reserve', budget?.scale ?? 0, budget?.currency);
   };
   const rows = [
-    ...(pools ?? []).map((pool) => `${pluralize(pool.units, 'unit')} of pool ${pool.name}, held while running`),
-    ...(quotas ?? []).map((quota) => `${pluralize(quota.units, 'unit')} of quota ${quota.name}, consumed at start`),
-    ...(budgets ?? []).map(priced),
+    ...pools.map(({ units, name }) => h`${pluralize(units, 'unit')} of pool ${resourceLink(name)}, held while running`),
+    ...quotas.map(({ units, name }) =>
+      h`${pluralize(units, 'unit')} of quota ${resourceLink(name)}, consumed at start`),
+    ...budgets.map((needed) => h`${price(needed)} of budget ${resourceLink(needed.name)}, to reserve at start`),
     workLimit && `a slot in work limit ${workLimit}, held across retries`,
   ].filter(Boolean);
   return rows.length
-    ? h`<ul class="checks">${rows.map((row) => h`<li>${icon('mark')}${row}</li>`)}</ul>`
+    ? h`<ul class="checks">${rows.map((row) => h`<li>${icon('mark')}<span>${row}</span></li>`)}</ul>`
     : emptyState('No resource requirements.');
 }
+
+/** A link to the pool, quota or budget that a reason names. A key of one is named as `name[key]`. */
+const blockerLink = ({ code, name }) =>
+  ['MONEY', 'UNITS', 'COOLDOWN', 'LIMITED'].includes(code) && h`See ${resourceLink(name.replace(/\[.*\]$/, ''))}. `;
 
 function statusBanner({ work, why, alert, queue }, onlyWaits) {
   if (alert) return banner(h`<b>Possibly stuck:</b> ${alert.message}`);
   const limited = why?.reasons.find(({ code }) => code === 'LIMITED');
   if (limited) {
-    return banner(h`<b>Limited:</b> ${capitalize(limited.message)}. ${work.holder} holds the lease.`, 'wait');
+    const text = h`${capitalize(limited.message)}. ${blockerLink(limited)}${work.holder} holds the lease.`;
+    return banner(h`<b>Limited:</b> ${text}`, 'wait');
   }
   if (work.holder) {
     const usual =
@@ -159,10 +108,10 @@ function statusBanner({ work, why, alert, queue }, onlyWaits) {
     return banner(h`<b>Running:</b> ${work.holder} holds the lease.${usual}`, 'run');
   }
   const shown = why?.reasons.filter(({ code }) => !(onlyWaits && ['POSTPONED', 'DELAYED'].includes(code)));
-  const reasons = shown?.map(({ code, message, until }) =>
+  const reasons = shown?.map(({ code, message, until, name }) =>
     code === 'POSTPONED'
       ? h`Its handler paused it until ${time(until)}, or until it is woken. `
-      : h`${withCode(capitalize(message))}. `);
+      : h`${withCode(capitalize(message))}. ${blockerLink({ code, name })}`);
   if (onlyWaits && !reasons?.length) return null; // each wait has its own banner
   const hasStarted = work.attempt || work.startedAt || work.steps; // a pause uses no attempt
   const idle = hasStarted ? 'Waiting to run again' : 'Not started';
@@ -184,10 +133,16 @@ function generations({ work, successor }) {
   return (before || after) && banner(h`${before}${after}`, 'swap');
 }
 
-/** Links between a job that has ended and its unfinished failure hook. */
-function hookBanner({ hook, hookFor }) {
+function endedHookBanner({ undo, succeeded, at }) {
+  if (succeeded) return banner(h`Its failure hook ${undo ? 'undid its steps' : 'succeeded'} at ${time(at)}.`, 'ok');
+  return banner(h`Its failure hook was given up at ${time(at)}.${undo && ' Some steps may not have been undone.'}`);
+}
+
+/** The state of a job's failure hook, or the link from a hook to its job. */
+function hookBanner({ hook, hookFor, endedHook, actions }) {
   if (hookFor) return banner(h`This is the failure hook of ${link(to('tasks', hookFor), 'another job')}.`, 'swap');
-  if (!hook) return null;
+  if (endedHook) return endedHookBanner(endedHook);
+  if (!hook) return actions?.startsOver && banner('Its failure hook has run, and may have undone its steps.');
   const name = hook.taskId ? link(to('tasks', hook.taskId), 'failure hook') : 'failure hook';
   const blocks = hook.undo && ' A retry has to wait until it has undone the steps, and then starts from the first.';
   const keeps = hook.undo && hook.failed && h` Its run is not purged until you retry the hook, or give it up with
@@ -207,7 +162,12 @@ function outcomeBanner(work) {
     failed ? 'bad' : 'off');
 }
 
-const actions = ({ kind, work }) => (kind === 'task' ? taskButtons(work) : work.state === 'DEAD' && deadActs(work));
+/** Why there is no button to run it again, unless another banner says so. */
+function obstacleBanner({ actions, state, hook, outcomeReason }) {
+  if (!actions?.obstacle || hook?.undo || outcomeReason === 'group_finalized') return null;
+  const verb = state === 'DEAD' ? 'requeued' : 'retried';
+  return banner(h`<b>Cannot be ${verb}:</b> ${withCode(actions.obstacle)}.`, 'off');
+}
 
 const json = (title, value, aside) =>
   value !== undefined &&
@@ -230,16 +190,18 @@ function show(data, _, query) {
     runName(run.id))))}
 ${head(h`<span class="kind">${kind === 'task' ? 'Job' : 'Message'}</span> ${taskName(work)} ${
   alert ? state('STUCK') : taskState(work)}`,
-  h`${sub}${family && ancestorPath(family)}${family && costNote(family)}`, actions(data))}
+  h`${sub}${family && ancestorPath(family)}${family && costNote(family)}`, workButtons(work))}
 ${open && statusBanner(data, onlyWaits)}
 ${waitBanners(work)}
 ${outcomeBanner(work)}
 ${hookBanner(work)}
+${obstacleBanner(work)}
 ${generations(data)}
+${work.forkOf && banner(h`This is a fork of ${link(to('tasks', work.forkOf), 'another job')}.`, 'swap')}
 ${questions && openQuestions(questions, query)}
 ${stream && streamSection(stream)}
 ${family && childrenSection(family, query)}
-${history && historySection(history, contents, work, query)}
+${history && historySection(history, contents, family, work, query)}
 <div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}
 ${json('Input', input)}${json('Result', work.outcome)}
 ${work.traceback && section('Traceback', h`<pre tabindex="0">${work.traceback}</pre>`, mut('last failed attempt'))}
@@ -260,6 +222,7 @@ ${section('Attempts', h`${entries.length ? historyList('Attempt', entries,
       work.subscribers != null && ['Subscribers', work.subscribers],
       work.partition && ['Partition', id(work.partition)],
       work.perPartition && ['Partition limit', `${pluralize(work.perPartition, 'job')} at a time`],
+      work.build && ['Build', id(work.build)],
       ['Priority', work.priority],
       key && ['Key', id(key)],
       work.label && ![key, taskName(work)].includes(work.label) && input === undefined && ['Input', id(work.label)],
@@ -268,10 +231,6 @@ ${section('Attempts', h`${entries.length ? historyList('Attempt', entries,
   )}</div></div>`;
 }
 const inQueue = (work) => link(to('queues', work.mailboxId), queueName(work.mailboxId));
-const deadActs = (work) =>
-  h`<div class="acts">${button('requeueOne', 'Requeue…', '', [work.id, work.mailboxId],
-    !hasPermission('work') && 'work')}${
-    button('discardOne', 'Discard…', 'danger', [work.id, work.mailboxId], !hasPermission('work') && 'work')}</div>`;
 
 const poll = ({ stream }) => stream && pollStream(stream);
 

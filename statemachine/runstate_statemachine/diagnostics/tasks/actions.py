@@ -17,10 +17,12 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
     effective_status,
 )
-from runstate_statemachine.primitives.tasks import hooks, retries
+from runstate_statemachine.primitives.tasks import forks, hooks, retries
 from runstate_statemachine.schema.types import Response
 
-Action: TypeAlias = Literal["cancel", "wake", "send", "retry", "retry-from-step", "requeue", "discard"]
+Action: TypeAlias = Literal[
+    "cancel", "wake", "send", "retry", "retry-from-step", "export", "fork", "requeue", "discard"
+]
 
 
 class Actions(Response, frozen=True):
@@ -60,3 +62,7 @@ def _task_actions(view: View, task: Message) -> Iterator[Action]:
         yield "retry"
         if not hooks.starts_over(view, task):
             yield "retry-from-step"
+    if forks.content_obstacle(view, task) is None:
+        yield "export"
+    if view.feature_level >= 9 and forks.obstacle(view, task) is None:
+        yield "fork"

@@ -76,7 +76,7 @@ function urlOf(alert) {
     case 'msg':
       return to('messages', alert.id);
     case 'mbx':
-      return to('queues', alert.id);
+      return to('queues', alert.id, { state: alert.kind === 'DECLINED' && 'DECLINED' });
     case 'bar':
       return `${to('runs', alert.scopeId)}?tab=meeting`;
     case 'bdg':

@@ -4,6 +4,7 @@ import { pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { queueName } from '../../lib/names.js';
 import { confirmAction } from './dialog.js';
+import { debugActions } from '../jobs/debug_actions.js';
 import { retryActions } from '../jobs/failed_jobs.js';
 import { historyActions } from '../jobs/history_actions.js';
 import { limitActions } from '../limits/limit_actions.js';
@@ -158,5 +159,5 @@ async function resumeQueue(mailboxId) {
 
 export const confirmations = {
   cancelRun, forceRelease, requeue, discard, requeueOne, discardOne, pauseQueue, resumeQueue,
-  ...taskActions, ...historyActions, ...questionActions, ...retryActions, ...limitActions,
+  ...taskActions, ...historyActions, ...questionActions, ...retryActions, ...debugActions, ...limitActions,
 };

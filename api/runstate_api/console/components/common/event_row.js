@@ -1,12 +1,14 @@
-// One row of an event feed: the event's type, subject and summary, with its JSON in an expandable section.
+// One row of an event feed: the event's type, subject and summary, with its meaning and JSON in an expandable
+// section. The node serves `event_types.json` from the declarations of the types.
+import MEANINGS from '../../event_types.json' with { type: 'json' };
 import { span, time } from '../../lib/clock.js';
-import { amountOf, money, num, pluralize, shorten } from '../../lib/format.js';
+import { amountOf, capitalize, money, num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { budgetOf, keyName, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../../lib/names.js';
 import { budgetUrl } from '../limits/budget_keys.js';
 import { perPeriod } from '../limits/gauges.js';
 import { scheduleObstacle } from '../jobs/schedules.js';
-import { icon, id, link, to } from './widgets.js';
+import { icon, id, link, to, withCode } from './widgets.js';
 
 const ERROR_LENGTH = 200; // characters; the event's JSON has the whole error
 const DATA_LENGTH = 200; // characters of an application event's data
@@ -93,6 +95,7 @@ function summary(event) {
     type === 'question.asked' && 'waits for an answer',
     type === 'question.answered' && p.by && `by ${p.by}`,
     p.model,
+    p.build && `build ${p.build}`,
     p.units != null && type !== 'permit.created' && units(p),
     amount != null && amountIn(event, amount),
     p.provisional && 'charged at expiry',
@@ -128,6 +131,7 @@ export const eventRow = (event) => {
     event.scopeId
       ? link(to('runs', event.scopeId), nearestRunName(event.scopeId), 'mut run')
       : h`<span class="run"></span>`
-  }<details><summary aria-label="Show event JSON"></summary><pre>${JSON.stringify(event, null,
-    1)}</pre></details></li>`;
+  }<details><summary aria-label="Show event JSON"></summary>${
+    kind !== 'app' && h`<p>${withCode(capitalize(MEANINGS[event.type] ?? event.type))}.</p>`}<pre>${
+    JSON.stringify(event, null, 1)}</pre></details></li>`;
 };

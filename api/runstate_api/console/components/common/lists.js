@@ -50,8 +50,10 @@ export function pageOf(all, size, query, name, partial = false) {
   const page = Math.min(last, Math.max(1, parseInt(query[name]) || 1));
   const rows = all.slice((page - 1) * size, page * size);
   const pager = last > 1 && h`<p class="pager" data-key="pager">${
+    page > 2 && button('query', 'First', '', [name, 1])}${
     page > 1 && button('query', 'Previous', '', [name, page - 1])}${
-    page < last && button('query', 'Next', '', [name, page + 1])}<span class="mut">${
+    page < last && button('query', 'Next', '', [name, page + 1])}${
+    page < last - 1 && !partial && button('query', 'Last', '', [name, last])}<span class="mut">${
     num((page - 1) * size + 1)} to ${num((page - 1) * size + rows.length)} of ${num(all.length)}${
     partial && '+'}</span></p>`;
   return { rows, pager };

@@ -1,4 +1,5 @@
 // Small shared widgets. A status always has an icon and a label, so it never depends on colour alone.
+import { hasPermission } from '../../lib/api.js';
 import { h } from '../../lib/html.js';
 
 export const icon = (name) => h`<svg class="i" aria-hidden="true"><use href="#i-${name}"/></svg>`;
@@ -9,7 +10,8 @@ const STATES = {
   SUCCEEDED: 'ok', COMPLETED: 'ok', DONE: 'ok', RELEASED: 'ok', ACKED: 'ok',
   FAILED: 'bad bad', DEAD: 'bad bad', LOST: 'lost bad',
   CANCELLED: 'off', EXPIRED: 'off', REVOKED: 'off bad',
-  STUCK: 'warn warn', LATE: 'warn warn', PAUSED: 'pause warn', DECIDED: 'mark', FIRED: 'mark',
+  STUCK: 'warn warn', DECLINED: 'warn warn', LATE: 'warn warn', PAUSED: 'pause warn',
+  DECIDED: 'mark', FIRED: 'mark',
 };
 /** The word for a state. The API calls a paused job POSTPONED, and its PAUSED is the state of a queue. */
 export const stateWord = (name) => (name === 'POSTPONED' ? 'paused' : name.toLowerCase());
@@ -81,10 +83,11 @@ export const table = (columns, rows, cls = '') => {
     data-key="${key}">${Array.isArray(cells) ? cells.map(cell) : across(cells)}</tr>`)}</tbody></table>`;
 };
 
-/** A button that calls the action named `act` with `args`. without: a missing permission, which disables it. */
-export const button = (act, label, cls = '', args = [], without = false) =>
+/** A button that calls the action named `act` with `args`. It is disabled if the key lacks `permission`. */
+export const button = (act, label, cls = '', args = [], permission = null) =>
   h`<button class="btn ${cls}" data-act="${act}" data-args="${JSON.stringify(args)}" ${
-    without && h`disabled title="Requires an API key with the ${without} permission"`
+    permission && !hasPermission(permission) &&
+    h`disabled data-needs="${permission}" title="Requires an API key with the ${permission} permission"`
   }>${label}</button>`;
 
 export const crumbs = (...links) =>

@@ -1,6 +1,6 @@
 // Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
 // A `filter` is {scopeId, mailboxId}. Either can be absent.
-import { at, change, get, hasPermission } from '../../lib/api.js';
+import { at, change, get } from '../../lib/api.js';
 import { ago } from '../../lib/clock.js';
 import { capitalize, joinNames, num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
@@ -37,7 +37,7 @@ export async function loadFailures(filter, query) {
 }
 
 export const retryButton = (taskId, cls = '') =>
-  button('retryJob', 'Retry…', cls, [taskId], !hasPermission('work') && 'work');
+  button('retryJob', 'Retry…', cls, [taskId], 'work');
 
 function row(task) {
   const obstacle = task.obstacle && h`<small>Cannot be retried: ${task.obstacle}.</small>`;
@@ -59,7 +59,7 @@ export function failedJobs(failures) {
   const { tasks, shown, total, complete, filter, wanted } = failures;
   const retryAll =
     (!complete || tasks.some((task) => task.retryable)) &&
-    button('retryFailed', 'Retry all…', 'more', [filter], !hasPermission('work') && 'work');
+    button('retryFailed', 'Retry all…', 'more', [filter], 'work');
   const more =
     shown.length < tasks.length || (!complete && shown.length === wanted)
       ? button('query', 'Show more', 'quiet', ['failed', wanted * 5])
@@ -71,6 +71,9 @@ export function failedJobs(failures) {
 
 const RETRY_EFFECT = 'A retry is a new job with the same input and a fresh count of attempts.';
 const REOPENS = 'It reopens the failed steps that it waits for, and those that its named gather cancelled.';
+const RESUMES = 'It resumes after the steps and model calls that have succeeded.';
+const STARTS_OVER = 'It starts over, because its failure hook has undone its steps. Every step runs again, and every ' +
+  'model call is paid for again.';
 const FIX_FIRST = 'If the cause is in the code, fix it and restart the workers first.';
 const LEADS_DECIDE = 'That lead may have replaced the work, and its own retry reopens the jobs that it needs.';
 const SUB_AGENTS_FIELD = {
@@ -84,13 +87,13 @@ const SUB_AGENTS_FIELD = {
 const SKIP_SUB_AGENTS = { skip: true, retry: false };
 
 async function retryJob(taskId) {
-  const task = await get(at`tasks/${taskId}`);
+  const [task, { actions }] = await Promise.all([get(at`tasks/${taskId}`), get(at`ops/explain/${taskId}`)]);
   const name = taskName(task);
   confirmAction({
     title: `Retry ${name}?`,
     what: [
       RETRY_EFFECT,
-      REOPENS,
+      actions.startsOver ? STARTS_OVER : h`${task.steps > 0 && `${RESUMES} `}${REOPENS}`,
       task.lastError && `Last error: “${shorten(task.lastError, ERROR_LENGTH)}”.`,
       task.partition && 'It goes to the back of its partition.',
       task.state === 'FAILED' && FIX_FIRST,

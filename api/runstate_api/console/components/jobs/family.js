@@ -4,7 +4,7 @@ import { amountOf, num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
 import { button, link, mut, section, stateWord, to } from '../common/widgets.js';
-import { canRetry } from './task_actions.js';
+import { accepts } from './task_actions.js';
 import { retryButton } from './failed_jobs.js';
 import { answerButton, messageWaits, taskState, waitingSentence, waitSummary } from './waits.js';
 
@@ -53,7 +53,7 @@ function item(child, query) {
   const { task, children, family } = child;
   const error = task.state === 'FAILED' && (task.lastError || task.outcomeReason);
   const detail = error ? shorten(error, ERROR_LENGTH) : waitSummary(task);
-  const action = messageWaits(task).length ? answerButton(task) : canRetry(task) && retryButton(task.id);
+  const action = messageWaits(task).length ? answerButton(task) : accepts(child, 'retry') && retryButton(task.id);
   const rest = family?.nextCursor && h`<p class="note">${link(to('tasks', task.id), `Show all ${num(children)}`)}</p>`;
   return h`<li data-key="${task.id}"><div class="child"><div>${link(to('tasks', task.id), taskName(task), 'key')} ${
     children > 0 && toggle(child, query)}</div>${taskState(task)}${mut(detail)}${

@@ -7,7 +7,7 @@ import { loadHistory, messagesIn } from '../../lib/history.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
 import { confirmAction } from '../common/dialog.js';
-import { gist, NEEDS_PERMISSION, recordName } from './step_content.js';
+import { gist, needsPermission, recordName } from './step_content.js';
 import { isUnfinished } from './task_actions.js';
 import { messageWaits, topicList } from './waits.js';
 import { mut } from '../common/widgets.js';
@@ -98,7 +98,7 @@ async function discardedList(taskId, steps) {
   const items = steps.slice(0, LISTED_MAX).map(async (step) => h`<li>${step.number}: ${recordName(step)} ${
     canReadContent() && mut(gist(await loadContent(taskId, step.number)))}</li>`);
   const more = steps.length > LISTED_MAX && h`<li>and ${steps.length - LISTED_MAX} more</li>`;
-  return h`<ul>${await Promise.all(items)}${more}</ul>${!canReadContent() && mut(NEEDS_PERMISSION)}`;
+  return h`<ul>${await Promise.all(items)}${more}</ul>${!canReadContent() && mut(needsPermission())}`;
 }
 
 async function retryFromStep(taskId, fromStep) {

@@ -75,11 +75,12 @@ export function gist(content) {
   return line.length > GIST_CHARACTERS ? `${line.slice(0, GIST_CHARACTERS)}…` : line;
 }
 
-export const NEEDS_PERMISSION = h`To see content, sign in with an API key that has the <code>content</code> permission.
-  Create one with <code>runstate key create --permissions work,read,content</code>.`;
+export const needsPermission = () =>
+  h`To see content, sign in with an API key that has the <code>content</code> permission. Create one with
+  <code>runstate key create --permissions ${[...session.whoami.permissions, 'content'].join()}</code>.`;
 
 export function contentPanel(content, record) {
-  if (content === undefined) return h`<p class="content">${NEEDS_PERMISSION}</p>`;
+  if (content === undefined) return h`<p class="content">${needsPermission()}</p>`;
   if (content === null) {
     return h`<p class="content">The job has succeeded, and its content has been deleted. To keep that of later jobs,
       set or raise their queue’s <code>keep_history</code>.</p>`;
@@ -93,6 +94,7 @@ export function contentPanel(content, record) {
   if ('abandonedAfterMs' in record) return h`<p class="content">Its step ended before a message was received.</p>`;
   const nothing = {
     started: 'It has not ended yet.',
+    unfinished: 'The job ended before it did.',
     timed_out: 'No message came before its deadline.',
     withdrawn: 'Its call was cancelled before a message came.',
   }[record.state];

@@ -1,24 +1,31 @@
-// The actions that cancel and wake a task, and the buttons that a task's state allows.
-import { at, change, get, hasPermission } from '../../lib/api.js';
+// The actions that cancel and wake a task, and the buttons of the actions that the cluster would accept.
+import { at, change, get } from '../../lib/api.js';
 import { left } from '../../lib/clock.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
 import { confirmAction } from '../common/dialog.js';
+import { forkButton } from './debug_actions.js';
 import { retryButton } from './failed_jobs.js';
 import { button } from '../common/widgets.js';
 
 export const isUnfinished = (task) => task.state === 'PENDING' || task.state === 'RUNNING';
-/** task: from `GET /tasks/{id}`, which has the input of a cancelled task only if it was kept for a retry. */
-export const canRetry = (task) =>
-  !task.retriedAs && (task.state === 'FAILED' || (task.state === 'CANCELLED' && 'input' in task));
+/** Whether the cluster would accept an action. `actions` comes from `/ops/explain`, or from a family. */
+export const accepts = ({ actions }, action) => actions?.accepted.includes(action) ?? false;
 
-export function taskButtons(task) {
-  if (canRetry(task)) return retryButton(task.id, 'prim');
-  if (!isUnfinished(task)) return null;
-  const without = !hasPermission('work') && 'work';
-  return h`<div class="acts">${button('cancelTask', 'Cancel job…', 'danger', [task.id], without)}${
-    task.delayedUntil && button('wakeTask', 'Wake…', '', [task.id], without)}</div>`;
-}
+/** The buttons of a task or message, by the action that each needs. */
+const BUTTONS = {
+  retry: ({ id }) => retryButton(id, 'prim'),
+  cancel: ({ id }) => button('cancelTask', 'Cancel job…', 'danger', [id], 'work'),
+  wake: ({ id }) => button('wakeTask', 'Wake…', '', [id], 'work'),
+  export: ({ id }) => button('exportJob', 'Export', '', [id], 'content'),
+  fork: ({ id }) => forkButton(id, 'Fork…'),
+  requeue: ({ id, mailboxId }) => button('requeueOne', 'Requeue…', '', [id, mailboxId], 'work'),
+  discard: ({ id }) => button('discardOne', 'Discard…', 'danger', [id], 'work'),
+};
+
+export const workButtons = (work) =>
+  h`<div class="acts">${
+    Object.entries(BUTTONS).map(([action, render]) => accepts(work, action) && render(work))}</div>`;
 
 const alreadyEnded = (task) => `Job ${taskName(task)} had already ended: ${task.state.toLowerCase()}.`;
 
@@ -51,7 +58,8 @@ async function wakeTask(taskId) {
   confirmAction({
     title: `Wake job ${taskName(task)}?`,
     what: [
-      task.delayedUntil ? h`It becomes ready now instead of in ${left(task.delayedUntil)}.` : 'Its delay is over.',
+      task.delayedUntil ? h`It becomes ready now instead of in ${left(task.delayedUntil)}.` : 'It has no delay.',
+      task.declinedBy && 'The builds that have declined it may take it again.',
       task.postponed && 'Its handler runs again from the start, and can pause it again.',
     ],
     verb: 'Wake job',

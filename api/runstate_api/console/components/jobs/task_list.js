@@ -1,21 +1,29 @@
-// The tasks of a run or queue, newest first, with paging and a filter by state.
+// The tasks of a run or queue, newest first, with paging and filters by state, label, build and time.
 import { ago, ms, span } from '../../lib/clock.js';
 import { capitalize, num, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../../lib/names.js';
 import { scan } from '../../lib/scan.js';
-import { choiceFilter, filters, orRejected, scanned } from '../common/lists.js';
+import { choiceFilter, filters, orRejected, scanned, textFilter, timeFilter } from '../common/lists.js';
 import { id, link, table, to } from '../common/widgets.js';
 import { taskState, waitSummary } from './waits.js';
 
 const PAGE = 25;
 const PARTITION_LENGTH = 60; // characters; the task page shows the whole name
-const STATES = ['PENDING', 'RUNNING', 'SUCCEEDED', 'FAILED', 'CANCELLED', 'EXPIRED'];
+const BUILD_LENGTH = 16;
+const STATES = ['PENDING', 'DECLINED', 'RUNNING', 'SUCCEEDED', 'FAILED', 'CANCELLED', 'EXPIRED'];
 const COLUMNS = ['~Job', 'State', '#Attempt', 'Worker', 'Queue', '#Submitted', '#Took'];
 
 /** filter: {scopeId} for a run and its descendants, or {mailboxId}. query: the page's query. */
-export async function loadTasks(filter, { state, cursor }) {
-  const query = { ...filter, includeDescendants: filter.scopeId && true, order: 'newest', state, cursor };
+export async function loadTasks(filter, { state, job, build, sentAfter, sentBefore, cursor }) {
+  const selection = {
+    ...(state === 'DECLINED' ? { declined: true } : { state }),
+    ...(job && { search: job, includeEnded: true }),
+    build,
+    createdAfter: sentAfter,
+    createdBefore: sentBefore,
+  };
+  const query = { ...filter, ...selection, includeDescendants: filter.scopeId && true, order: 'newest', cursor };
   const [found] = await Promise.all([orRejected(scan('tasks', 'tasks', query, PAGE)), loadQueues()]);
   await loadRuns(found.rows.map((task) => task.scopeId));
   return { ...found, filter };
@@ -34,7 +42,7 @@ function row(task, { scopeId }) {
       h`${taskState(task)}${task.retriedAs && h`<small>retried</small>`}${
         waits && h`<small class="waits">${waits}</small>`}`,
       task.attempt || '–',
-      worker ? id(worker) : '–',
+      h`${worker ? id(worker) : '–'}${task.build && h`<small>build ${shorten(task.build, BUILD_LENGTH)}</small>`}`,
       link(to('queues', task.mailboxId), queueName(task.mailboxId)),
       h`${ago(task.createdAt)} ago`,
       task.startedAt && task.endedAt ? span(ms(task.endedAt) - ms(task.startedAt)) : '–',
@@ -44,9 +52,18 @@ function row(task, { scopeId }) {
 
 /** counts: the number of tasks by state, if known. */
 export function taskList(found, query, counts) {
-  const title = (name) => capitalize(name.toLowerCase()) + (counts ? ` (${num(counts[name] ?? 0)})` : '');
+  const count = (name) => (counts && name !== 'DECLINED' ? ` (${num(counts[name] ?? 0)})` : ''); // those are pending
+  const title = (name) => capitalize(name.toLowerCase()) + count(name);
   const states = [['', 'All'], ...STATES.map((name) => [name, title(name)])];
   const render = (tasks) => table(COLUMNS, tasks.map((task) => row(task, found.filter)), 'tasks');
-  return h`${filters('Filter jobs', choiceFilter('State', 'state', query, states))}${
-    scanned(found, query, render, query.state ? 'No jobs in this state.' : 'No jobs.')}`;
+  const form = filters(
+    'Filter jobs',
+    textFilter('Label or key', 'job', query),
+    choiceFilter('State', 'state', query, states),
+    textFilter('Build', 'build', query),
+    timeFilter('Submitted after', 'sentAfter', query),
+    timeFilter('Submitted before', 'sentBefore', query),
+  );
+  const hasFilter = ['job', 'state', 'build', 'sentAfter', 'sentBefore'].some((name) => query[name]);
+  return h`${form}${scanned(found, query, render, hasFilter ? 'No matching jobs.' : 'No jobs.')}`;
 }

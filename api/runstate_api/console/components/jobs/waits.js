@@ -1,7 +1,6 @@
 // What a task waits for, from its `waitsFor`: as a line in a list, and as the banners of its page.
-import { hasPermission } from '../../lib/api.js';
 import { time } from '../../lib/clock.js';
-import { num, pluralize } from '../../lib/format.js';
+import { joinNames, num, pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
 import { banner, button, id, link, state, to } from '../common/widgets.js';
@@ -20,7 +19,10 @@ function awaitedAnswers({ waitsFor }) {
 /** Whether a task has freed its worker to wait. An import drops `postponed`, but leaves no attempt used. */
 export const isPaused = (task) => Boolean(task.postponed || (task.waitsFor && task.delayedUntil && !task.attempt));
 
-export const taskState = (task) => state(isPaused(task) ? 'POSTPONED' : task.state);
+export function taskState(task) {
+  if (isPaused(task)) return state('POSTPONED');
+  return state(task.declinedBy && task.state === 'PENDING' ? 'DECLINED' : task.state);
+}
 
 /** A count of waiting tasks, which may have stopped early. */
 export const waitingCount = ({ count, partial }) => `${num(count)}${partial ? '+' : ''}`;
@@ -37,12 +39,13 @@ export const firstFew = (items) => h`${items.slice(0, NAMED_MAX).map((item, i) =
 
 /** The button carries the waits that are listed beside it, and can answer no other. */
 export function answerButton(task, waits = messageWaits(task).slice(0, NAMED_MAX)) {
-  return button('answerWait', 'Answer…', '', [task.id, waits], !hasPermission('work') && 'work');
+  return button('answerWait', 'Answer…', '', [task.id, waits], 'work');
 }
 
-/** What an unfinished task waits for, or else when its delay ends. */
+/** What an unfinished task waits for, or else when its delay ends or which builds have declined it. */
 export function waitSummary(task) {
   const { waitsFor, delayedUntil } = task;
+  if (task.declinedBy && task.state === 'PENDING' && !delayedUntil) return `by build ${joinNames(task.declinedBy)}`;
   if (!waitsFor) return delayedUntil && h`until ${time(delayedUntil)}`;
   const { tasks, groups } = waitsFor;
   const parts = messageWaits(task).map((wait) =>

@@ -1,5 +1,5 @@
 // Actions that change or delete a pool, quota or budget, and the buttons that start them.
-import { at, change, get, hasPermission } from '../../lib/api.js';
+import { at, change, get } from '../../lib/api.js';
 import { amountOf, budgetSum, minor, money, num, pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { loadBudgets } from '../../lib/names.js';
@@ -22,16 +22,15 @@ const KINDS = {
 
 /** The buttons of a resource. kind: a key of KINDS. */
 export function limitButtons(kind, id) {
-  const without = !hasPermission('resource_config') && 'resource_config';
-  return h`<div class="acts">${button(KINDS[kind].action, 'Change limit…', '', [id], without)}${
-    button('deleteLimit', 'Delete…', 'danger', [kind, id], without)}</div>`;
+  return h`<div class="acts">${button(KINDS[kind].action, 'Change limit…', '', [id], 'resource_config')}${
+    button('deleteLimit', 'Delete…', 'danger', [kind, id], 'resource_config')}</div>`;
 }
 
 /** The button that gives a key of a split budget its own limit, and the one that removes that. */
 export function keyButtons(budgetId, { key, name, overridden }) {
-  const [args, without] = [[budgetId, key, name], !hasPermission('resource_config') && 'resource_config'];
-  return h`<div class="acts">${button('changeKeyLimit', 'Set limit…', '', args, without)}${
-    overridden && button('resetKeyLimit', 'Use default…', '', args, without)}</div>`;
+  const args = [budgetId, key, name];
+  return h`<div class="acts">${button('changeKeyLimit', 'Set limit…', '', args, 'resource_config')}${
+    overridden && button('resetKeyLimit', 'Use default…', '', args, 'resource_config')}</div>`;
 }
 
 const EFFECT_ON_PROGRAMS =

@@ -4,17 +4,17 @@ import { ms, now } from '../../lib/clock.js';
 import { pluralize } from '../../lib/format.js';
 import { kindName, taskName } from '../../lib/names.js';
 import { tookOver } from '../common/event_row.js';
+import { DELIVERY_BEGINS, DELIVERY_ENDS } from '../jobs/attempts.js';
 
-const BEGINS = ['claim.acquired', 'once.acquired', 'grant.acquired', 'task.started', 'message.delivered'];
+const BEGINS = ['claim.acquired', 'once.acquired', 'grant.acquired', ...DELIVERY_BEGINS];
+const END_OF_STATE = { SUCCEEDED: 'done', LOST: 'lost', POSTPONED: 'postponed' };
 const ENDS = {
   'claim.released': 'done', 'claim.lapsed': 'lost', 'claim.revoked': 'lost',
   'once.completed': 'done', 'once.failed': 'aborted', 'once.released': 'aborted', 'once.lapsed': 'lost',
   'grant.released': 'done', 'grant.lapsed': 'lost',
-  'task.succeeded': 'done', 'task.failed': 'aborted', 'task.retried': 'aborted', 'task.cancelled': 'aborted',
-  'task.expired': 'aborted',
-  'task.lapsed': 'lost', 'task.postponed': 'postponed',
-  'message.completed': 'done', 'message.dead': 'aborted', 'message.retried': 'aborted', 'message.cancelled': 'aborted',
-  'message.expired': 'aborted', 'message.lapsed': 'lost', 'message.postponed': 'postponed',
+  ...Object.fromEntries(
+    Object.entries(DELIVERY_ENDS).map(([type, [state]]) => [type, END_OF_STATE[state] ?? 'aborted']),
+  ),
 };
 export const LEASE_EVENT_TYPES = [...BEGINS, ...Object.keys(ENDS)].join(',');
 

@@ -19,7 +19,7 @@ const ENDS = {
   done: 'succeeded or released',
   held: 'active',
   lost: 'lease expired or revoked',
-  aborted: 'failed or cancelled',
+  aborted: 'failed, declined or cancelled',
   postponed: 'paused',
   stuck: 'possibly stuck',
 };

@@ -5,7 +5,7 @@ export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
         Actions: {
-            accepted: ("cancel" | "discard" | "requeue" | "retry" | "retry-from-step" | "send" | "wake")[];
+            accepted: ("cancel" | "discard" | "export" | "fork" | "requeue" | "retry" | "retry-from-step" | "send" | "wake")[];
             obstacle?: string;
             startsOver?: boolean;
         };
