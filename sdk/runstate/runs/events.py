@@ -1,7 +1,6 @@
-"""The `events`, `emit` and `status` verbs, and the handle of the event log.
+"""Each space has an ordered event log that records state changes, such as an acquired claim or a failed task.
 
-Each space has an ordered event log that records state changes, such as an acquired claim or a failed task. The manual's
-"Event types" page lists the types. Each of them has a dot, and no type of `emit` has one.
+The manual's "Event types" page lists the cluster's types. Each of them has a dot, and no type from `emit` has one.
 
 To resume after a restart, store the `cursor` of the last event that you processed and pass it to `watch`. This works as
 long as the cluster retains the events that follow it.
