@@ -273,7 +273,10 @@ class DurableCall:
         _warn_of_cut_off_calls(routine)
 
     def _leave(self) -> bool:
-        """Let the interrupt reach the routine's code. Return whether that is async."""
+        """Let the interrupt reach the routine's code. Return whether that is async.
+
+        The code may then close its clients, so its further calls are refused.
+        """
         routine = self.routine
         with self.store.lock:
             is_running = routine.state not in ENDED and routine in self.execution.routines

@@ -180,7 +180,11 @@ class Store:
             self.children.setdefault(record.body["child"], []).append(record)
 
     def started_at_ms(self) -> int:
-        """Return when the job began. The first call notes that, before any record that could depend on it."""
+        """Return when the job began. The first call notes that, before any record that could depend on it.
+
+        As a field of each call, it would be lost by a job that restarts before its first call, or whose failure
+        discards all its calls.
+        """
         if not self.has_start_note:
             self.append("note", HANDLER, {"startedAt": self._started_at_ms})
             self.has_start_note = True
