@@ -14,7 +14,7 @@ it('returns nothing from a poll that ends just as the pause begins', async () =>
 it('lets a wait that has lost its caller wake the job only if it has paused', async () => {
   for (const pauses of [['other jobs'], []]) {
     const execution = { job: { delivery: { message: {} } }, jobWaits: new Set(), end: { noteJobEnded() {} } };
-    const routine = { execution, isOrphaned: true, pauses };
+    const routine = { execution, state: 'running', isOrphaned: true, pauses };
     await withJobWait(routine, { name: 'result', timeoutMs: Infinity }, async ({ released }) => released.abort());
     assert.equal(execution.jobWaits.size, pauses.length);
   }
