@@ -22,7 +22,7 @@ SECTIONS = {
         "context use call_through acall_through "
         "RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Failure Backoff RetryLater "
         "step ask aask Question receive areceive receive_any areceive_any job_version job_started_at "
-        "ReplayReport ReplayProblem "
+        "Batch Row BatchProgress ReplayReport ReplayProblem "
         "Job JobStatus WaitsFor WaitingJob StreamContent part Piece sse SseBody "
         "JobStep StepContent ToolCall RunEvent RunState WorkerStatus Waiting RunStatus"
     ),

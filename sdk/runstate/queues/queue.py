@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
@@ -47,6 +47,7 @@ from runstate.queues.jobs.job import Job, JobCodecs, Question, ajob_error, askin
 from runstate.queues.jobs.listings import WaitingJob
 from runstate.queues.jobs.question_rows import list_questions
 from runstate.queues.jobs.within import Within
+from runstate.queues.map.batch import Batch, BatchOptions, BatchQueue
 from runstate.queues.options import JobOptions, RetryPolicy
 from runstate.queues.sending import Address, Locate, Submission, named_key, number_equal_tasks, order_fields
 from runstate.runs.owners import check_run
@@ -511,6 +512,48 @@ class Queue(Generic[I, R]):
             identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]
             step = GatherStep(run, self.name, given, tasks, self.codecs, seconds, has_callbacks, prepare, self.job)
             return await step.run(routine, identity)
+
+    def map(
+        self,
+        inputs: Iterable[I] | AsyncIterable[I],
+        *,
+        name: str,
+        window: int = 256,
+        ordered: bool = False,
+        retry_failed: bool = False,
+        max_failures: int | None = 20,
+        total: int | None = None,
+        progress: bool = True,
+    ) -> Batch[I, R]:
+        """Return a batch. A `for` or `async for` loop over it runs a job for each input, and gets its `Row`.
+
+        In one run, the name and an input identify a row, so running the program again pays for no finished row. Equal
+        inputs share a job. Leaving the loop withdraws the jobs that have not started. A bad row fails alone.
+
+        The loop raises `BudgetExceededError` at a spent cap, and continues there after a top-up. It raises
+        `TaskFailedError` after `max_failures`, and `StoppedError` if the run has ended.
+
+        Args:
+            inputs: Any iterable, or a data frame of pandas or Polars. It is read only while the window has room.
+            name: The name of the batch. Choose a new one to run the same inputs again, as after a change of the prompt.
+            window: The most rows that are unfinished at once. Make it more than the concurrency of all workers.
+            ordered: Whether to yield the rows in input order. Those that wait for their turn count towards `window`.
+            retry_failed: Whether to retry the jobs that had failed or were cancelled before their row was sent.
+            max_failures: The number of jobs that must fail in a row to stop the sending, or `None` for no limit.
+            total: The number of rows for which the time and the spending are estimated. Defaults to `len(inputs)`.
+            progress: Whether to show the progress on a terminal and in a notebook.
+
+        Raises:
+            ConfigError: An argument is invalid, or the caller is a durable job, which must use `gather`.
+
+        Example:
+            for row in grade.map(reviews, name="reviews-v1"):
+                print(row.index, row.error or row.result)
+        """
+        address_in = functools.partial(self.address, may_have_ended=True)
+        queue = BatchQueue(self.name, self.codecs, address_in, self.task, self._atask)
+        options = BatchOptions(name, window, ordered, retry_failed, max_failures, total, progress)
+        return Batch(queue, self._sender(), inputs, options)
 
     # ------------------------------------------------------------------ internal to the SDK
 

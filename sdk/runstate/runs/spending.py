@@ -43,7 +43,7 @@ async def read_report(space: Space, name: str, by: str, period: str, run_id: str
     check_name(name, "budget")
     budget = await put_by_name(space, "budgets", name, {})
     for _ in range(READS_MAX):
-        rows, periods = await _read_pages(space, query | {"budgetId": budget["id"]})
+        rows, periods = await read_pages(space, query | {"budgetId": budget["id"]})
         total = reduce(_EXACT.add, (Decimal(row["amount"]) for row in rows), Decimal(0))
         same_period = all(one["start"] == periods[0]["start"] for one in periods)
         if same_period and (period != "previous" or total == Decimal(periods[0].get("total", total))):
@@ -70,7 +70,8 @@ def _query(by: str, period: str) -> dict[str, Any]:
     return {"by": kind, "tag": tag or None, "period": period, "limit": PAGE_ROWS}
 
 
-async def _read_pages(space: Space, query: dict[str, Any]) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+async def read_pages(space: Space, query: dict[str, Any]) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """Return the rows and the periods of all pages of `GET /spending`."""
     rows, periods, cursor = [], [], None
     while True:
         page = (await space.request("GET", "/spending", query=query | {"cursor": cursor})).body

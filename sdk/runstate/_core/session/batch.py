@@ -50,10 +50,13 @@ async def send_batch(space: Space, calls: Sequence[tuple[str, Mapping[str, Any]]
     return [results[position]["body"] for position in range(len(requests))]
 
 
-async def submit_many(space: Space, path: str, tasks: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+async def submit_many(
+    space: Space, path: str, tasks: Sequence[Mapping[str, Any]], fields: Mapping[str, Any] | None = None
+) -> list[dict[str, Any]]:
     """Send tasks to a `submit-many` operation, and return their responses in order. Run this on the private loop.
 
-    A busy cluster or a full backlog is retried until no task has been accepted for the client's `timeout`.
+    A busy cluster or a full backlog is retried until no task has been accepted for the client's `timeout`. `fields`
+    are the other fields of each request.
     """
     count = BATCH_OPERATIONS
     encoded = [encode_json(task) for task in tasks]
@@ -61,7 +64,7 @@ async def submit_many(space: Space, path: str, tasks: Sequence[Mapping[str, Any]
 
     async def send_next(until: float) -> list[dict[str, Any]]:
         part = encoded[len(responses) : len(responses) + count]
-        body = array_body("tasks", part[: prefix_length(part)])
+        body = array_body("tasks", part[: prefix_length(part)], fields)
         return list((await space.request("POST", path, body, busy_until=until)).body["tasks"])
 
     while len(responses) < len(encoded):
@@ -77,9 +80,10 @@ def prefix_length(items: Sequence[bytes], max_bytes: int = BATCH_BYTES) -> int:
     return max(sum(size <= max_bytes for size in sizes), 1)
 
 
-def array_body(field: str, items: Sequence[bytes]) -> bytes:
-    """Return a request body whose only field is an array of encoded items."""
-    return b'{"%b":[%b]}' % (field.encode(), b",".join(items))
+def array_body(field: str, items: Sequence[bytes], others: Mapping[str, Any] | None = None) -> bytes:
+    """Return a request body with an array of encoded items, and any other fields."""
+    start = encode_json(others)[:-1] + b"," if others else b"{"
+    return b'%b"%b":[%b]}' % (start, field.encode(), b",".join(items))
 
 
 def _is_busy(result: Mapping[str, Any]) -> bool:

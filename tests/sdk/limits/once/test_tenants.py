@@ -16,6 +16,7 @@ from runstate._core.identity.keys import work_key
 from runstate.durable.history.upcast import Origin
 from tests.sdk.durable.scene import Scene
 from tests.sdk.limits.once.test_once_ignore import RunContext, live
+from tests.sdk.support.workers import serving
 
 
 @dataclass
@@ -89,6 +90,14 @@ def test_a_run_with_a_key_accepts_other_objects_and_keeps_the_plain_data(client:
         with runstate.use(client.child("customer", key=customer)):
             results.append(invoices(live(Deps(user, threading.Lock())), "May"))
     assert results == [1, 2, 3] * 2
+
+
+def test_the_run_of_a_batch_accepts_no_other_objects(client: Runstate, name: str) -> None:
+    invoices = counter(client)
+    bill = client.queue(name, lambda tenant: invoices(live(Account(tenant)), "May"))
+    with serving(client):
+        (row,) = bill.map(["acme"], name="may")
+    assert "cannot cover the Account" in str(row.error)
 
 
 def test_a_refusal_fails_its_job_at_once_although_a_framework_hides_it(client: Runstate, name: str) -> None:
