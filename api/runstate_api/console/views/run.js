@@ -11,6 +11,7 @@ import { loadRunKeys, runKeys } from '../components/limits/budget_keys.js';
 import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
 import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadWaiting, waitingJobs } from '../components/jobs/waiting_jobs.js';
+import { batchProgress, loadBatch } from '../components/runs/batch.js';
 import { describeHold } from '../components/runs/lease_history.js';
 import { tree, treeOf } from '../components/runs/run_tree.js';
 import { loadSpending, runSpending, runTotals } from '../components/limits/spending.js';
@@ -71,15 +72,16 @@ async function load([runId], query) {
   if (opened.runId !== runId) opened = { runId, tab: defaultTab(view, spending) };
   const tab = Object.hasOwn(TABS, query.tab) ? query.tab : query.state || query.cursor ? 'tasks' : opened.tab;
   // Fetch a tab's data only while that tab is open.
-  const [tasks, meeting, first, keys] = await Promise.all([
+  const [tasks, meeting, first, keys, batch] = await Promise.all([
     tab === 'tasks' && loadTasks({ scopeId: runId }, query),
     tab === 'meeting' && syncPoints(runId),
     view.tasks.PENDING && firstPending(runId),
     loadRunKeys(scope, [...(spending?.models.keys() ?? [])]),
+    loadBatch(scope),
   ]);
   return {
     scope, owner, view, alerts, activity, family, failures, waiting, questions, spending, tab, tasks, meeting, first,
-    keys,
+    keys, batch,
   };
 }
 
@@ -169,6 +171,7 @@ function show(data, _, query) {
 ${head(h`${runName(scope.id)} ${state(scope.effective)}`, sub, acts)}
 ${(scope.key || scope.tags) && h`<p class="labels">${scope.key && h`${mut('Key')} ${id(scope.key)} `}${
     scope.tags && h`${mut('Tags')} ${tagLinks(scope.tags)}`}</p>`}
+${batchProgress(data.batch)}
 ${runKeys(data.keys)}
 ${!over && statusBanner(data)}
 ${openQuestions(data.questions, query)}
