@@ -71,6 +71,8 @@ export type { UnitsOption } from './limits/requirements.js';
 export type { QueueDeclaration, SetupOptions } from './limits/setup.js';
 export type { Failure } from './queues/failures.js';
 export type { GatherOptions } from './queues/gather/gather.js';
+export type { Batch, MapOptions, Row } from './queues/map/batch.js';
+export type { BatchProgress } from './queues/map/progress.js';
 export {
   Job,
   type Question,

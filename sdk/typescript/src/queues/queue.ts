@@ -44,6 +44,7 @@ import {
 } from './jobs/listings.js';
 import { listQuestions, type QuestionsOptions } from './jobs/question-rows.js';
 import { type RunOf, Within } from './jobs/within.js';
+import { type Batch, map, type MapOptions } from './map/batch.js';
 import { JOB_OPTIONS, type JobOptions, JobSettings, type RetryOptions, RetryPolicy } from './options.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
 import { type Address, sendJob, type SendOptions } from './sending.js';
@@ -205,6 +206,23 @@ export interface Queue<I = unknown, R = unknown> {
   gather(inputs: Iterable<I>, options?: GatherOptions<I, R> & { returnExceptions?: false | undefined }): Promise<R[]>;
   /** With `returnExceptions`, each input has one item: its result, or the error of its failed or rejected job. */
   gather(inputs: Iterable<I>, options: GatherOptions<I, R>): Promise<(R | TaskFailedError<I, R>)[]>;
+
+  /**
+   * Returns a batch. A `for await` loop over it runs a job for each input, and gets each row as it ends.
+   *
+   * In one run, the name and an input identify a row, so running the program again pays for no finished row. Equal inputs
+   * share a job. Leaving the loop withdraws the jobs that have not started. A bad row fails alone.
+   *
+   * The loop throws `BudgetExceededError` at a spent cap, and continues there after a top-up. It throws `TaskFailedError`
+   * after `maxFailures`, and `StoppedError` if the run has ended.
+   *
+   * @param inputs They are read only while the window has room.
+   * @throws ConfigError An argument is invalid, or the caller is a durable job, which must use `gather`.
+   *
+   * @example
+   * for await (const row of grade.map(reviews, { name: 'reviews-v1' })) console.log(row.index, row.error ?? row.result);
+   */
+  map(inputs: Iterable<I> | AsyncIterable<I>, options: MapOptions): Batch<I, R>;
 
   /**
    * Returns a handle whose methods throw `NotFoundError` unless the job is in the run `within` or in a descendant.
@@ -504,6 +522,7 @@ export function queue(
     send: async (input: unknown, given?: SendOptions) =>
       sendJob(definition, input, checkOptions(orNone(given), ['key', 'priority', 'delay', 'signal'], 'send')),
     gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
+    map: (inputs: Iterable<unknown> | AsyncIterable<unknown>, given: MapOptions) => map(definition, inputs, given),
     job(id: string, given?: unknown) {
       if (typeof id !== 'string' || id === '') {
         throw new ConfigError(`job: expected an ID, such as job.id or context().jobId, not ${show(id)}`);

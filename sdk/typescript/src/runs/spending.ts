@@ -4,7 +4,7 @@ import { checkName, show } from '../config/arguments.js';
 import { type BudgetFields, putByName } from '../core/resources/lookup.js';
 import { formatAmount, parseAmount } from '../core/runtime/money.js';
 import type { Space } from '../core/session/space.js';
-import type { Wire } from '../core/transport/routes.js';
+import type { RequestParts, Wire } from '../core/transport/routes.js';
 import { ConfigError, ConflictError, NotFoundError } from '../errors.js';
 import { isMissingRun } from './purges.js';
 
@@ -78,7 +78,8 @@ function parseQuery({ by = 'run', period = 'current', runId }: SpendingOptions) 
   return { by: by === 'run' || by === 'model' ? by : ('tag' as const), tag, period, scopeId: runId, limit: PAGE_ROWS };
 }
 
-async function readPages(space: Space, query: ReturnType<typeof parseQuery> & { budgetId: string }) {
+/** Returns the rows and the periods of all pages of `GET /spending`. */
+export async function readPages(space: Space, query: RequestParts<'GET /spending'>['query']) {
   const rows: SpendingRow[] = [];
   const periods: Wire<'SpendingPeriod'>[] = [];
   for (let cursor: string | undefined; ;) {
@@ -90,7 +91,8 @@ async function readPages(space: Space, query: ReturnType<typeof parseQuery> & { 
   }
 }
 
-function signed(amount: string): bigint {
+/** Parses the amount of a row, which a correction can make negative. */
+export function signed(amount: string): bigint {
   return amount.startsWith('-') ? -parseAmount(amount.slice(1), 'amount') : parseAmount(amount, 'amount');
 }
 

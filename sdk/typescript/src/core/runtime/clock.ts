@@ -164,6 +164,8 @@ export const timings = {
   replaceWatchMs: 5000,
   /** The interval between checks whether a durable job can pause. */
   pauseCheckMs: 500,
+  /** The interval between reads of a batch's spending, and of what its jobs wait for. */
+  batchCheckMs: 1000,
   /** The interval between reads of a durable job's messages while it waits for other jobs. */
   messagePollMs: 5000,
   /** How long a durable job waits for other jobs before its worker suggests `pauseAfter`. */

@@ -14,7 +14,7 @@ const UNDO_POLL_MS = 1000; // while a hook has no job yet
 
 export type Task = Wire<'TaskView'>;
 
-export function isUnfinished({ state }: Task): boolean {
+export function isUnfinished({ state }: Pick<Task, 'state'>): boolean {
   return state === 'PENDING' || state === 'RUNNING';
 }
 
