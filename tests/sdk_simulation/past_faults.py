@@ -199,4 +199,9 @@ PAST_FAULTS = {
         "agent(catch(parallel(flaky_effect(), step(ask()), is_group=True)), raise_(outage='fatal'))",
         "--style fan-outs",
     ),
+    "withheld_error_leaves_a_closed_stream_open": (
+        "agent(draft(), saga(parallel(ask(), call(agent(raise_(outage='fatal'), streams=True)), tool_stream(), "
+        "is_group=True), part='fleeting'), raise_(outage='fatal'), streams=True)",
+        "--style fan-outs --seed 411927",
+    ),
 }

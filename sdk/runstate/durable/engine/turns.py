@@ -133,6 +133,13 @@ async def outlast(call: DurableCall, seconds: float) -> None:
     await _wait_until(call, call.began_at + seconds + TIMEOUT_MARGIN_SECONDS)
 
 
+async def restart_if_error_is_withheld(call: DurableCall) -> None:
+    """Call this if a reader goes past the point where it has closed a stream. A withheld error may have closed it."""
+    with call.store.lock:
+        if call.routine.replay.doubted:
+            raise call.interrupt(_keep_errors(call))
+
+
 async def _wait_until(call: DurableCall, time: float) -> None:
     closed = call.execution.end.closed
     if (seconds := time - clock.monotonic()) > 0:
@@ -223,13 +230,8 @@ def _end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) -
     store = call.store
     if (ending := undo_polls(store, routine.numbers)) is not None:
         return ending
-    if doubted := routine.replay.doubted:
-        try:
-            for each in doubted[:-1] or doubted:  # together they may hold all permits, so the last is tried alone
-                store.append("note", routine.number, drop_none(keeps=[each.number], build=store.history.build))
-        except RunstateError as full:
-            return full
-        return Restart("one of its later calls depends on an error that it has raised")
+    if routine.replay.doubted:
+        return _keep_errors(call)
     cause = routine.stall_causes.get(awaited) or explain(awaited, routine.unmatched, call.made)
     hints = _hints(call, is_certain=is_certain)
     if call.execution.check != "result" and (tail := routine.replay.to_discard_if_stuck()):
@@ -245,6 +247,18 @@ def _end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) -
     message = _divergence(call, awaited, " ".join([cause, *hints]), is_certain=is_certain)
     may_hold_permits = call.made is not None and not is_certain and call.execution.check is None
     return DivergedError(f"{message} {HELD_PERMITS}" if may_hold_permits else message)
+
+
+def _keep_errors(call: DurableCall) -> Exception:
+    """Return a restart whose pass gets errors that this one withholds. Hold the store's lock."""
+    store = call.store
+    doubted = call.routine.replay.doubted
+    try:
+        for each in doubted[:-1] or doubted:  # together they may hold all permits, so the last is tried alone
+            store.append("note", call.routine.number, drop_none(keeps=[each.number], build=store.history.build))
+    except RunstateError as full:
+        return full
+    return Restart("one of its later calls depends on an error that it has raised")
 
 
 def _hints(call: DurableCall, *, is_certain: bool) -> list[str]:

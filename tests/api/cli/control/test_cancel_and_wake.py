@@ -82,5 +82,7 @@ def test_a_declined_job_names_its_build_until_it_is_given_back(space):
     assert given_back == "gave 1 declined job of queue 'ticket-17' back to all builds\n"
     assert "declinedBy" not in space.do("GET", f"/tasks/{job.id}")
     job.start("worker-2").settle("complete")
-    attempts = [line.split() for line in space.run("explain", job.id).out.splitlines() if " ago " in line and line[0] == "1"]
+    attempts = [
+        line.split() for line in space.run("explain", job.id).out.splitlines() if " ago " in line and line[0] == "1"
+    ]
     assert [(cells[1], cells[-1]) for cells in attempts] == [("worker-1", "new"), ("worker-2", "succeeded")]

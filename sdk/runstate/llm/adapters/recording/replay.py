@@ -215,6 +215,8 @@ class RecordedCall:
             items = [content[:size], partial(self._play_end, record), content[size:], error]
         if self._call.gave_up_after is not None:  # a timeout may have closed it, and must fire again
             items.insert(-1, partial(turns.outlast, self._call, self._call.gave_up_after))
+        if "aborted" in record.body:
+            items.insert(-1, partial(turns.restart_if_error_is_withheld, self._call))
         headers = replayed_headers(record.body["status"], record.body["headers"])
         body = _queued_body(self._http, self._call, _Items(items))
         return self._http.Response(record.body["status"], headers=headers, stream=body)
