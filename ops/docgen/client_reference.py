@@ -23,7 +23,7 @@ SECTIONS = {
         "RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Failure Backoff RetryLater "
         "step ask aask Question receive areceive receive_any areceive_any job_version job_started_at "
         "Batch Row BatchProgress ReplayReport ReplayProblem "
-        "Job JobStatus WaitsFor WaitingJob StreamContent part Piece sse SseBody "
+        "Job JobStatus WaitsFor FoundJob WaitingJob StreamContent part Piece sse SseBody "
         "JobStep StepContent ToolCall RunEvent RunState WorkerStatus Waiting RunStatus"
     ),
     "LLM metering": "Meter MeteredCall",

@@ -174,7 +174,7 @@ class Runstate(
         parent = self._run.current()
         fields = key_and_tags(key, tags)
         if key is None and (facts := current_facts()) is not None:
-            generated = GENERATED_KEY + facts.key("child", parent.path, name, fields)
+            generated = GENERATED_KEY + facts.child_key(parent.path, name, fields)
             fields = {**fields, "key": generated, "sharesCap": True}
         return self._in(Run(self._space, name, deadline, parent, key_and_tags=fields))
 

@@ -34,6 +34,7 @@ CONSTRUCTED = ("Backoff", "Meter", "NonRetryableError", "RetryLater")  # the cla
 # Each reason, with the names to which it applies. `f|g(a,b)` is short for `f(a) f(b) g(a) g(b)`.
 MISSING = {
     "A recorded offer: tests/sdk/durable/other_jobs/test_offers.py": "Job.offer",
+    "A fork, which is another job and not a replay of the same: tests/sdk/durable/test_forks.py": "Job.fork",
     "Results outside the history: tests/sdk/durable/history/test_stored_values.py": "configure(payload_store)",
     "A model call that waits for its meter's limits: tests/sdk/durable/model_calls/test_model_calls.py": (
         "Meter(rpm,tpm,input_tpm,output_tpm,concurrency,timeout,models)"
@@ -74,10 +75,10 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
     """,
     "These only read, and no history records them.": """
         events question questions run_id spent sse status Job.events Job.questions Job.status Job.steps Job.stream
-        Job.cost Queue.failed Queue.questions Queue.waiting
+        Job.cost Job.export Queue.failed Queue.jobs Queue.questions Queue.waiting
     """,
     "These are data that the SDK returns, or conversions of it.": """
-        Config JobStatus Piece ReplayProblem ReplayReport RunEvent RunState RunStatus RunInfo.id RunInfo.name
+        Config FoundJob JobStatus Piece ReplayProblem ReplayReport RunEvent RunState RunStatus RunInfo.id RunInfo.name
         RunInfo.tags SseBody StepContent StreamContent ToolCall Waiting WaitsFor WorkerStatus
         decimal_to_minor minor_to_decimal Failure.step
         Question.answered_by Question.job Question.job_id Question.label Question.since Question.state Question.step

@@ -18,7 +18,7 @@ import functools
 import sys
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
-from datetime import tzinfo
+from datetime import datetime, tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from runstate._core.identity.definitions import define
@@ -44,7 +44,8 @@ from runstate.queues.gather.gather import GatherCall, GatherStep, Need, Progress
 from runstate.queues.gather.gather_group import Group
 from runstate.queues.jobs import listings
 from runstate.queues.jobs.job import Job, JobCodecs, Question, ajob_error, asking_job, parse_timeout, question_of
-from runstate.queues.jobs.listings import WaitingJob
+from runstate.queues.jobs.job_status import JobState
+from runstate.queues.jobs.listings import FoundJob, WaitingJob
 from runstate.queues.jobs.question_rows import list_questions
 from runstate.queues.jobs.within import Within
 from runstate.queues.map.batch import Batch, BatchOptions, BatchQueue
@@ -316,6 +317,47 @@ class Queue(Generic[I, R]):
     async def aunschedule(self, name: str) -> bool:
         """Async version of `unschedule`."""
         return await run_async(schedules.cancel(self.run.space, self._locator(), name))
+
+    def jobs(
+        self,
+        *,
+        state: JobState | None = None,
+        since: Duration | datetime | None = None,
+        until: Duration | datetime | None = None,
+        search: str | None = None,
+        build: str | None = None,
+        limit: int | None = None,
+    ) -> list[FoundJob[R]]:
+        """Find this queue's jobs in the run and its child runs, including those that have ended, newest job first.
+
+        Args:
+            state: Selects the jobs in this state.
+            since: Selects those that were sent or last retried at this time or later. A duration counts back from now.
+            until: Selects those from before this time.
+            search: Selects those whose label or key contains this text, in any case.
+            build: Selects those whose last attempt ran on this build.
+            limit: The maximum number of jobs. By default, all are returned.
+
+        Example:
+            for found in answer.jobs(search="acme", since="2h"):
+                print(found.job.id, found.label, found.build)
+        """
+        wanted = listings.Search(state, since, until, search, build, limit)
+        return run_sync(listings.find_jobs(self.run.space, self._locator(), self.codecs, wanted))
+
+    async def ajobs(
+        self,
+        *,
+        state: JobState | None = None,
+        since: Duration | datetime | None = None,
+        until: Duration | datetime | None = None,
+        search: str | None = None,
+        build: str | None = None,
+        limit: int | None = None,
+    ) -> list[FoundJob[R]]:
+        """Async version of `jobs`."""
+        wanted = listings.Search(state, since, until, search, build, limit)
+        return await run_async(listings.find_jobs(self.run.space, self._locator(), self.codecs, wanted))
 
     def waiting(self, *, limit: int | None = None) -> list[WaitingJob[R]]:
         """Return this queue's jobs in the run and its child runs that wait for a message, oldest job first.

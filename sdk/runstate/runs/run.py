@@ -35,6 +35,7 @@ from runstate._core.work.call_tracking import call_variable
 from runstate._core.work.context import RunContext, RunInfo, context
 from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled, job_in
 from runstate.config.units import Duration, parse_deadline
+from runstate.durable.history.facts import FORK_MARK
 from runstate.durable.state.routines import ROUTINE, failing_job
 from runstate.errors import ConfigError, ConflictError, NonRetryableError, NotFoundError, RunstateError, StoppedError
 from runstate.runs.purges import is_missing_run, purge_run
@@ -156,7 +157,8 @@ class Run:
     def path(self) -> list[str | None]:
         """What identifies it in a history, without a request. Unlike its ID, that survives an import."""
         if self.parent is not None:
-            return [*self.parent.path, self._key_and_tags.get("key", self.transient_id)]
+            key = self._key_and_tags.get("key", self.transient_id)
+            return [*self.parent.path, key.removesuffix(self._fork_mark)]
         if self._existing is not None:
             return [self._existing.name, self._existing.key]
         return [self._id or self.name or self.space.session.config.run, None]
@@ -173,10 +175,16 @@ class Run:
         """Return the run of the same `kind` that has a path."""
         if self.parent is None or self.path == path:
             return self
-        fields = {**self._key_and_tags, "key": path[-1]}
+        fields = {**self._key_and_tags, "key": f"{path[-1]}{self._fork_mark}"}
         run = Run(self.space, self.name, parent=self.parent.at(path[:-1]), key_and_tags=fields)
         run.deadline = self.deadline
         return run
+
+    @property
+    def _fork_mark(self) -> str:
+        """What a fork has added to a generated key. The path omits it, so that the original's facts still apply."""
+        key: str = self._key_and_tags.get("key", "")
+        return "".join(key.partition(FORK_MARK)[1:]) if key.startswith(GENERATED_KEY) else ""
 
     @property
     def _reopens(self) -> bool:

@@ -465,7 +465,7 @@ export class Runstate implements AsyncDisposable {
     let origin = childOrigin(name, options);
     const facts = currentFacts();
     if (facts !== undefined && origin.key === undefined) {
-      const key = `runstate:${facts.key('child', parent.path, name ?? null, origin.tags ? { tags: origin.tags } : {})}`;
+      const key = `runstate:${facts.childKey(parent.path, name ?? null, origin.tags ? { tags: origin.tags } : {})}`;
       origin = { ...origin, key, sharesCap: true };
     }
     return Runstate.#view(new Run(this.#space, origin, parent));

@@ -69,11 +69,13 @@ export type { LimitOptions, SlotsOptions, TakeOptions } from './limits/capacity.
 export type { OnceFunction, OnceOptions } from './limits/once/decorator.js';
 export type { UnitsOption } from './limits/requirements.js';
 export type { QueueDeclaration, SetupOptions } from './limits/setup.js';
+export type { ExportedJob } from './durable/history/job-file.js';
 export type { Failure } from './queues/failures.js';
 export type { GatherOptions } from './queues/gather/gather.js';
 export type { Batch, MapOptions, Row } from './queues/map/batch.js';
 export type { BatchProgress } from './queues/map/progress.js';
 export {
+  type ForkOptions,
   Job,
   type Question,
   type ResultOptions,
@@ -90,6 +92,8 @@ export { sse, SSE_HEADERS, type SseOptions } from './queues/jobs/sse.js';
 export type {
   AnswerWaitOptions,
   FailedOptions,
+  FoundJob,
+  JobsOptions,
   RetryFailedOptions,
   WaitingJob,
   WaitingOptions,

@@ -12,7 +12,7 @@ from tests.sdk.support.workers import serving
 
 
 def test_lists_and_answers_the_sub_agents_of_a_lead(client, name, monkeypatch):
-    monkeypatch.setattr(listings, "WAITING_PAGE_SIZE", 2)
+    monkeypatch.setattr(listings, "PAGE_SIZE", 2)
 
     def analyse(company: str) -> tuple[str, bool]:
         client.emit("question", {"publish": company})

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import pkgutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import suppress
@@ -33,6 +34,7 @@ from runstate._core.work.job_context import job_in, until_attempt_ends
 from runstate.config.units import Duration, check_count, parse_duration
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import run_blocking
+from runstate.durable.history import job_file
 from runstate.durable.other_jobs import job_waits
 from runstate.durable.other_jobs.recorded_call import Child, ending_of
 from runstate.durable.state.routines import ROUTINE, JobWait
@@ -182,6 +184,47 @@ class Job(Generic[R]):
         """Async version of `retry`."""
         await run_async(self._retry(from_step))
         return self
+
+    def fork(self, *, from_step: int, keep_answers: bool = False) -> Job[R]:
+        """Run the rest of an ended job again, as a new job, and return that job's handle. This job is unchanged.
+
+        The new job replays the history before a step. It runs the rest with new keys, so those effects happen again.
+        This needs the permission `content`, and `keep_history` if the job has succeeded.
+
+        Args:
+            from_step: The `number` of the first of this job's `steps` to run again.
+            keep_answers: Whether the new job may reuse the messages and answers from before that step, although an
+                approval was given for what this job did.
+
+        Raises:
+            ConflictError: The job has not ended, its content is gone, or a hook has undone its steps. If the fork would
+                keep an answer, `details["reason"]` is `"keeps_answer"`.
+            AuthError: The API key lacks the permission `content`.
+        """
+        return self._forked(self._forking(from_step, keep_answers).send())
+
+    async def afork(self, *, from_step: int, keep_answers: bool = False) -> Job[R]:
+        """Async version of `fork`."""
+        return self._forked(await self._forking(from_step, keep_answers).asend())
+
+    def export(self, path: str | os.PathLike[str] | None = None) -> dict[str, Any]:
+        """Return an ended job as JSON data: its input, its result, its history and the results of its sub-agents.
+
+        This needs the permission `content`, and `keep_history` if the job has succeeded.
+
+        Args:
+            path: A file to which the data is also written.
+
+        Raises:
+            ConflictError: The job has not ended, or its content is gone.
+            AuthError: The API key lacks the permission `content`.
+            ConfigError: The job has values in a payload store, and this client has none.
+        """
+        return run_sync(self._export(path))
+
+    async def aexport(self, path: str | os.PathLike[str] | None = None) -> dict[str, Any]:
+        """Async version of `export`."""
+        return await run_async(self._export(path))
 
     def send(self, topic: str, data: Any, *, key: str | None = None) -> None:
         """Send a message to a durable job, which ends its `receive` on that topic.
@@ -499,6 +542,31 @@ class Job(Generic[R]):
             body = {"fromStep": check_count(from_step, "from_step", 0)}
         if not _is_unfinished(await self._latest()) or body is not None:
             self.id = (await self._space.request("POST", f"/tasks/{self.id}/retry", body)).body["taskId"]
+
+    def _forking(self, from_step: int, keep_answers: bool) -> Sending[list[str]]:
+        """The result is the IDs of the new job and of its queue."""
+        body = {"fromStep": check_count(from_step, "from_step"), "keepAnswers": keep_answers}
+
+        async def request(step_key: str) -> list[str]:
+            path = f"/tasks/{(await self._latest())['id']}/fork"
+            fork = (await self._space.request("POST", path, body, idempotency_key=step_key or None)).body
+            return [fork["id"], fork["mailboxId"]]
+
+        return Sending("fork", body, request, self._first_id)
+
+    def _forked(self, ids: Sequence[str]) -> Job[R]:
+        return Job(self._space, ids[0], ids[1], self._codecs)
+
+    async def _export(self, path: str | os.PathLike[str] | None) -> dict[str, Any]:
+        read = partial(self._space.request, "GET", f"/tasks/{(await self._latest())['id']}/export")
+        pages = [(await read()).body]
+        while (cursor := pages[-1]["nextCursor"]) is not None:
+            pages.append((await read(query={"cursor": cursor})).body)
+        # In threads, because this loop renews leases.
+        file = await asyncio.to_thread(job_file.assemble, pages, self._space.session.config.payload_store)
+        if path is not None:
+            await asyncio.to_thread(job_file.write, file, path)
+        return file
 
     def _sending(
         self, topic: str, data: Any, key: str | None = None, *, step: int | None = None, by: str | None = None

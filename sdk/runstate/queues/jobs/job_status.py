@@ -28,6 +28,8 @@ from runstate.runs.events import RunEvent, last_event
 TERMINAL_STATES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"})
 _END_EVENTS = frozenset(f"task.{state.lower()}" for state in TERMINAL_STATES)
 EMPTY_POLLS_MAX = 10
+JobState = Literal["waiting", "delayed", "running", "succeeded", "failed", "cancelled", "expired"]
+
 HANDLER_ERROR_PREFIX = "handler_error: "  # the cluster prepends this to a handler's error in a failure reason
 
 Task = Mapping[str, Any]  # as the HTTP API returns it
@@ -66,7 +68,7 @@ class JobStatus:
     """
 
     id: str
-    state: Literal["waiting", "delayed", "running", "succeeded", "failed", "cancelled", "expired"]
+    state: JobState
     attempt: int
     partition: str | None
     delayed_until: datetime | None

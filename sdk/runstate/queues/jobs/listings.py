@@ -1,4 +1,4 @@
-"""List the waiting and the failed jobs of a queue in a run and its descendants, and retry the failed ones.
+"""Find the jobs of a queue in a run and its descendants, list the waiting and the failed ones, and retry the latter.
 
 The functions run on the private loop.
 """
@@ -7,25 +7,25 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, get_args
 
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
-from runstate.config.units import check_count
+from runstate.config.units import Duration, check_count, parse_deadline
 from runstate.errors import ConfigError
 from runstate.queues.jobs.job import Job, JobCodecs
-from runstate.queues.jobs.job_status import Task, parse_waits
+from runstate.queues.jobs.job_status import JobState, Task, job_status, parse_waits
 from runstate.queues.sending import Locate
 from runstate.runs.events import RunEvent, last_event
 from runstate.runs.implicit_steps import Sending
 
 R = TypeVar("R")
 
-WAITING_PAGE_SIZE = 500
+PAGE_SIZE = 500
 FAILED_PAGE_SIZE = 128  # the IDs of a page must fit one URL
 
 logger = logging.getLogger("runstate")
@@ -87,22 +87,7 @@ class WaitingJob(Generic[R]):
 
 async def list_waiting(space: Space, locate: Locate, codecs: JobCodecs, limit: int | None) -> list[WaitingJob[Any]]:
     """Return the first `limit` waiting jobs in a run and its descendants."""
-    page_size = WAITING_PAGE_SIZE if limit is None else min(check_count(limit, "limit"), WAITING_PAGE_SIZE)
-    address = await locate()
-    query = {
-        "scopeId": address.run.id,
-        "includeDescendants": "true",
-        "mailboxId": address.mailbox_id,
-        "waitsFor": "message",
-        "limit": page_size,
-    }
-    found: list[WaitingJob[Any]] = []
-    async with aclosing(_pages(space, "/tasks", query)) as pages:
-        async for page in pages:
-            found += [_waiting_job(space, codecs, task) for task in page]
-            if limit is not None and len(found) >= limit:
-                break
-    return found[:limit]
+    return [_waiting_job(space, codecs, task) for task in await _select(space, locate, {"waitsFor": "message"}, limit)]
 
 
 def _waiting_job(space: Space, codecs: JobCodecs, task: Task) -> WaitingJob[Any]:
@@ -117,6 +102,105 @@ def _waiting_job(space: Space, codecs: JobCodecs, task: Task) -> WaitingJob[Any]
     )
     vars(item)["_waits"] = task["waitsFor"]["messages"]  # a new field would change what `asdict` returns
     return item
+
+
+@dataclass(frozen=True)
+class FoundJob(Generic[R]):
+    """A job that `Queue.jobs` has found.
+
+    Attributes:
+        job: The handle.
+        label: The job's label, or a short form of its input.
+        state: As in `JobStatus`.
+        created_at: When it was sent or last retried.
+        ended_at: When it ended, or `None`.
+        build: The build of the worker that ran its last attempt, or `None`.
+        fork_of: The ID of the job that it is a fork of, or `None`.
+    """
+
+    job: Job[R]
+    label: str
+    state: JobState
+    created_at: datetime
+    ended_at: datetime | None
+    build: str | None
+    fork_of: str | None
+
+
+@dataclass(frozen=True)
+class Search:
+    """The arguments of `Queue.jobs`."""
+
+    state: JobState | None
+    since: Duration | datetime | None
+    until: Duration | datetime | None
+    text: str | None
+    build: str | None
+    limit: int | None
+
+    async def to_query(self, space: Space) -> dict[str, Any]:
+        """Raises ConfigError."""
+        if self.state not in (None, *get_args(JobState)):
+            raise ConfigError(f"state: must be one of {', '.join(get_args(JobState))}, not {self.state!r:.80}")
+        return drop_none(
+            state="PENDING" if self.state in ("waiting", "delayed") else self.state and self.state.upper(),
+            createdAfter=await _time_or_age(space, self.since, "since"),
+            createdBefore=await _time_or_age(space, self.until, "until"),
+            search=self.text or None,
+            build=self.build,
+            includeEnded="true",
+            order="newest",
+        )
+
+
+async def _time_or_age(space: Space, given: Duration | datetime | None, what: str) -> str | None:
+    if given is None:
+        return None
+    when = parse_deadline(given, what)
+    return when.isoformat() if isinstance(when, datetime) else await space.timestamp_after(-when)
+
+
+async def find_jobs(space: Space, locate: Locate, codecs: JobCodecs, search: Search) -> list[FoundJob[Any]]:
+    """Return the latest generations of the matching jobs, newest first."""
+    tasks = await _select(
+        space,
+        locate,
+        await search.to_query(space),
+        search.limit,
+        lambda task: "retriedAs" not in task and search.state in (None, job_status(task).state),
+    )
+    return [
+        FoundJob(
+            job=Job(space, task["id"], task["mailboxId"], codecs),
+            label=task["label"],
+            state=job_status(task).state,
+            created_at=datetime.fromisoformat(task["createdAt"]),
+            ended_at=datetime.fromisoformat(task["endedAt"]) if "endedAt" in task else None,
+            build=task.get("build"),
+            fork_of=task.get("forkOf"),
+        )
+        for task in tasks
+    ]
+
+
+async def _select(
+    space: Space,
+    locate: Locate,
+    filters: dict[str, Any],
+    limit: int | None,
+    matches: Callable[[Task], bool] = lambda task: True,
+) -> list[Task]:
+    """Return the first `limit` matching tasks of a queue in a run and its descendants."""
+    page_size = PAGE_SIZE if limit is None else min(check_count(limit, "limit"), PAGE_SIZE)
+    address = await locate()
+    query = {"scopeId": address.run.id, "includeDescendants": "true", "mailboxId": address.mailbox_id}
+    found: list[Task] = []
+    async with aclosing(_pages(space, "/tasks", query | filters | {"limit": page_size})) as pages:
+        async for page in pages:
+            found += filter(matches, page)
+            if limit is not None and len(found) >= limit:
+                break
+    return found[:limit]
 
 
 async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Task]:

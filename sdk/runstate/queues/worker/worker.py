@@ -150,13 +150,14 @@ class _QueueConsumer(Consumer):
         seconds = self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
         source = replace(source, outage_grace=self._outage_grace(space), on_expiry="CHARGE")
+        source = replace(source, build=space.session.config.build)
         if space.session.config.leftovers:
             source = replace(source, leftovers=True)
         if self._queue.settings.durable is None:
             return source
         if self._queue.settings.is_agent and self._queue.settings.attempts is None:
             await declare_agent_attempts(space, self._queue.name)
-        return replace(source, build=space.session.config.build, history_format=FORMAT)
+        return replace(source, history_format=FORMAT)
 
     async def _store_options(self, space: Space, queue_id: str) -> None:
         settings = self._definition.queue.settings

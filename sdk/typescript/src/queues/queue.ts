@@ -35,6 +35,9 @@ import { gather, type GatherOptions } from './gather/gather.js';
 import { Job, type Question, questionOf, type ResultOptions, type TaskFailedError } from './jobs/job.js';
 import {
   type FailedOptions,
+  findJobs,
+  type FoundJob,
+  type JobsOptions,
   listFailed,
   listWaiting,
   retryFailed,
@@ -249,6 +252,14 @@ export interface Queue<I = unknown, R = unknown> {
 
   /** Ends a schedule, and returns whether it existed. The jobs that it has sent are unaffected. */
   unschedule(name: string, options?: Abortable): Promise<boolean>;
+
+  /**
+   * Finds this queue's jobs in the current run and its child runs, including those that have ended, newest job first.
+   *
+   * @example
+   * for (const { job, label } of await answer.jobs({ search: 'acme', since: '2h' })) console.log(job.id, label);
+   */
+  jobs(options?: JobsOptions): Promise<FoundJob<R>[]>;
 
   /** Returns this queue's jobs in the current run and its child runs that wait for a message, oldest job first. */
   waiting(options?: WaitingOptions): Promise<WaitingJob<R>[]>;
@@ -535,6 +546,7 @@ export function queue(
     },
     schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
     unschedule: (scheduleName: string, given: Abortable = {}) => unschedule(definition, scheduleName, given),
+    jobs: (given: JobsOptions = {}) => findJobs(definition, given),
     waiting: (given: WaitingOptions = {}) => listWaiting(definition, given),
     async questions<Data>(given: QuestionsOptions = {}) {
       const space = run.space.pin();

@@ -20,6 +20,7 @@ import type { Wire } from '../core/transport/routes.js';
 import { pollerOf } from '../core/work/cancellations.js';
 import { contexts, type RunInfo } from '../core/work/context.js';
 import { callingJob, currentJob } from '../core/work/job-context.js';
+import { FORK_MARK } from '../durable/history/facts.js';
 import { ConfigError, ConflictError, StoppedError } from '../errors.js';
 import { isMissingRun, type PurgeOptions, purgeRun } from './purges.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
@@ -106,7 +107,7 @@ export class Run {
   /** What identifies it in a history, without a request. Unlike its ID, that survives an import. */
   get path(): (string | null)[] {
     const origin = this.#origin;
-    if (origin.kind === 'child') return [...this.#parent!.path, origin.key ?? this.transientId!];
+    if (origin.kind === 'child') return [...this.#parent!.path, splitForkMark(origin.key ?? this.transientId!).key];
     if (origin.kind === 'id') return this.#owner.#admittedPath ?? [origin.id, null];
     return [origin.name ?? this.#owner.#rootName!, null];
   }
@@ -123,7 +124,8 @@ export class Run {
   at(path: readonly (string | null)[]): Run {
     const origin = this.#origin;
     if (origin.kind !== 'child' || isDeepStrictEqual(this.path, path)) return this;
-    return new Run(this.space, { ...origin, key: path.at(-1)! }, this.#parent!.at(path.slice(0, -1)));
+    const { mark } = splitForkMark(origin.key ?? '');
+    return new Run(this.space, { ...origin, key: path.at(-1)! + mark }, this.#parent!.at(path.slice(0, -1)));
   }
 
   /** Whether this is the run that a client's settings name. Only such a client follows `use`. */
@@ -359,4 +361,10 @@ function transientIdOf(origin: Origin, parent: Run | undefined): string | undefi
   if (origin.kind !== 'child') return undefined;
   if (origin.key === undefined) return randomUUID();
   return parent?.transientId && hashArguments([parent.transientId, origin.key]);
+}
+
+/** Separates what a fork has added to a generated key. A path omits it, so that the original's facts still apply. */
+function splitForkMark(key: string): { key: string; mark: string } {
+  const at = key.startsWith(GENERATED_KEY) ? key.indexOf(FORK_MARK) : -1;
+  return at < 0 ? { key, mark: '' } : { key: key.slice(0, at), mark: key.slice(at) };
 }

@@ -34,6 +34,7 @@ import { isOwnSignal } from '../../core/work/context.js';
 import { callingJob, duringAttempt, waitingForQueue } from '../../core/work/job-context.js';
 import { interruptible } from '../../core/work/regions.js';
 import { writePrepared } from '../../durable/engine/stored-values.js';
+import { assemble, type ExportedJob, write } from '../../durable/history/job-file.js';
 import { watchingOwnTimer } from '../../durable/other-jobs/job-waits.js';
 import { type Child, endingOf } from '../../durable/other-jobs/recorded-call.js';
 import { type JobWait, routines } from '../../durable/state/routines.js';
@@ -64,6 +65,16 @@ import { failureText, jobStatus, type JobStatus, nextJobPage, positionAfter } fr
 import { type JobStep, readSteps } from './job-steps.js';
 import { type AnswerOptions, listQuestions, type QuestionRow, type QuestionsOptions } from './question-rows.js';
 import type { Within } from './within.js';
+
+export interface ForkOptions extends Abortable {
+  /** The `number` of the first of the job's `steps` to run again. */
+  fromStep: number;
+  /**
+   * Whether the new job may reuse the messages and answers from before that step, although an approval was given for
+   * what the original did.
+   */
+  keepAnswers?: boolean | undefined;
+}
 
 export interface StepsOptions extends Abortable {
   /** Whether to add each one's reply, result, error or message. This needs the permission `content`. */
@@ -250,6 +261,52 @@ export class Job<R = unknown> {
     );
     this.id = retried.taskId;
     return this;
+  }
+
+  /**
+   * Runs the rest of an ended job again, as a new job, and returns that job's handle. This job is unchanged.
+   *
+   * The new job replays the history before a step. It runs the rest with new keys, so those effects happen again. This
+   * needs the permission `content`, and `keepHistory` if the job has succeeded.
+   *
+   * @throws ConflictError The job has not ended, its content is gone, or a hook has undone its steps. If the fork would
+   * keep an answer, `details.reason` is `'keeps_answer'`.
+   */
+  async fork(options: ForkOptions): Promise<Job<R>> {
+    const { fromStep, keepAnswers = false, signal } = checkOptions(options, ['fromStep', 'keepAnswers', 'signal'], 'fork');
+    const body = { fromStep: checkCount(fromStep, 'fromStep'), keepAnswers: checkFlag(keepAnswers, 'keepAnswers') };
+    const request = async (idempotencyKey?: string): Promise<[string, string]> => {
+      const params = { taskId: (await this.#current(signal)).id };
+      const fork = await this.#space.call('POST /tasks/{taskId}/fork', { params, body, idempotencyKey, signal });
+      return [fork.id, fork.mailboxId];
+    };
+    const [id, mailboxId] = await sendAsStep('fork', body, request, this.#firstId);
+    return new Job(this.#space, id, { id: mailboxId });
+  }
+
+  /**
+   * Returns an ended job as JSON data: its input, its result, its history and the results of its sub-agents.
+   *
+   * This needs the permission `content`, and `keepHistory` if the job has succeeded.
+   *
+   * @param path A file to which the data is also written.
+   * @throws ConflictError The job has not ended, or its content is gone.
+   * @throws ConfigError The job has values in a payload store, and this client has none.
+   */
+  async export(path?: string, options: Abortable = {}): Promise<ExportedJob> {
+    const space = this.#space;
+    const { signal } = checkOptions(options, ['signal'], 'export');
+    const params = { taskId: (await this.#current(signal)).id };
+    const pages = [];
+    let cursor: string | undefined;
+    do {
+      const page = await space.call('GET /tasks/{taskId}/export', { params, query: { cursor }, signal });
+      pages.push(page);
+      cursor = page.nextCursor ?? undefined;
+    } while (cursor !== undefined);
+    const file = await assemble(pages, (reference) => unpack(space, reference, { signal }));
+    if (path !== undefined) await write(file, path);
+    return file;
   }
 
   /**

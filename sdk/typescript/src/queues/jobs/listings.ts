@@ -1,20 +1,33 @@
-/** Lists the waiting and the failed jobs of a queue in a run and its descendants, and retries the failed ones. */
+/** Finds the jobs of a queue in a run and its descendants, lists the waiting and the failed ones, and retries the latter. */
 
-import { type Abortable, checkCount, checkOptions, show } from '../../config/arguments.js';
+import { type Abortable, checkCount, checkOptions, type Duration, durationMs, isTemporal, type Moment, show, timestamp } from '../../config/arguments.js';
 import { retryWhileBusy } from '../../core/session/batch.js';
 import type { Space } from '../../core/session/space.js';
+import type { RequestParts } from '../../core/transport/routes.js';
 import type { Task } from '../../core/waits/tasks.js';
 import { ConfigError } from '../../errors.js';
 import type { RunEvent } from '../../runs/events.js';
 import type { Run } from '../../runs/run.js';
 import type { Address } from '../sending.js';
 import { Job, jobError, TaskFailedError } from './job.js';
-import { jobStatus } from './job-status.js';
+import { jobStatus, type JobStatus } from './job-status.js';
 import type { AnswerOptions } from './question-rows.js';
 
-const WAITING_PAGE_SIZE = 500;
+const PAGE_SIZE = 500;
 const FAILED_PAGE_SIZE = 128; // the IDs of a page must fit one URL
 const PAYLOAD_READS = 32; // concurrent reads from the payload store
+
+const TASK_STATES = {
+  waiting: 'PENDING',
+  delayed: 'PENDING',
+  running: 'RUNNING',
+  succeeded: 'SUCCEEDED',
+  failed: 'FAILED',
+  cancelled: 'CANCELLED',
+  expired: 'EXPIRED',
+} as const;
+
+type Filters = RequestParts<'GET /tasks'>['query'];
 
 /** What these functions need from a queue. */
 interface Source {
@@ -60,17 +73,28 @@ export interface WaitingJob<R = unknown> {
 }
 
 export async function listWaiting(queue: Source, options: WaitingOptions): Promise<WaitingJob[]> {
-  const { limit, signal } = checkOptions(options, ['limit', 'signal'], 'waiting');
-  const wanted = limit === undefined ? Infinity : checkCount(limit, 'limit');
+  checkOptions(options, ['limit', 'signal'], 'waiting');
   const space = queue.run.space.pin();
+  return (await listTasks(space, queue, options, { waitsFor: 'message' })).map((task) => waitingJob(space, task));
+}
+
+/** Returns the first `limit` matching tasks of a queue in a run and its descendants. */
+async function listTasks(
+  space: Space,
+  queue: Source,
+  { limit, signal }: WaitingOptions,
+  filters: Filters,
+  matches: (task: Task) => boolean = () => true,
+): Promise<Task[]> {
+  const wanted = limit === undefined ? Infinity : checkCount(limit, 'limit');
   const { scopeId, mailboxId } = await queue.address(queue.runOfJobs(), signal);
-  const selection = { scopeId, mailboxId, includeDescendants: true, waitsFor: 'message' } as const;
-  const found: WaitingJob[] = [];
+  const selection = { ...filters, scopeId, mailboxId, includeDescendants: true };
+  const found: Task[] = [];
   let cursor: string | undefined;
   do {
-    const query = { ...selection, limit: Math.min(wanted - found.length, WAITING_PAGE_SIZE), cursor };
+    const query = { ...selection, limit: Math.min(wanted - found.length, PAGE_SIZE), cursor };
     const page = await space.call('GET /tasks', { query, signal });
-    found.push(...page.tasks.map((task) => waitingJob(space, task)));
+    found.push(...page.tasks.filter(matches));
     cursor = page.nextCursor ?? undefined;
   } while (cursor !== undefined && found.length < wanted);
   return found;
@@ -96,6 +120,78 @@ function waitingJob(space: Space, task: Task): WaitingJob {
   const item = { job, label: task.label!, topics, since: new Date(waits[0]!.since), until, event };
   // The method is not enumerable, because programs copy and compare these objects.
   return Object.defineProperty(item, 'answer', { value: answer }) as WaitingJob;
+}
+
+export interface JobsOptions extends WaitingOptions {
+  /** Selects the jobs in this state. */
+  state?: JobStatus['state'] | undefined;
+  /** Selects those that were sent or last retried at this time or later. A duration counts back from now. */
+  since?: Duration | Moment | undefined;
+  /** Selects those from before this time. */
+  until?: Duration | Moment | undefined;
+  /** Selects those whose label or key contains this text, in any case. */
+  search?: string | undefined;
+  /** Selects those whose last attempt ran on this build. */
+  build?: string | undefined;
+}
+
+/** A job that `jobs` has found. */
+export interface FoundJob<R = unknown> {
+  /** The handle. */
+  job: Job<R>;
+  /** The job's label, or a short form of its input. */
+  label: string;
+  state: JobStatus['state'];
+  /** When it was sent or last retried. */
+  createdAt: Date;
+  endedAt: Date | null;
+  /** The build of the worker that ran its last attempt. */
+  build: string | null;
+  /** The ID of the job that it is a fork of. */
+  forkOf: string | null;
+}
+
+/** Returns the latest generations of the matching jobs, newest first. */
+export async function findJobs(queue: Source, options: JobsOptions): Promise<FoundJob[]> {
+  const names = ['state', 'since', 'until', 'search', 'build', 'limit', 'signal'] as const;
+  const { state, since, until, search, build, signal } = checkOptions(options, names, 'jobs');
+  if (state !== undefined && !Object.hasOwn(TASK_STATES, state)) {
+    throw new ConfigError(`state: must be one of ${Object.keys(TASK_STATES).join(', ')}, not ${show(state)}`);
+  }
+  const space = queue.run.space.pin();
+  const filters: Filters = {
+    state: state && TASK_STATES[state],
+    createdAfter: await timeOrAge(space, since, 'since', signal),
+    createdBefore: await timeOrAge(space, until, 'until', signal),
+    search: search === '' ? undefined : search,
+    build,
+    includeEnded: true,
+    order: 'newest',
+  };
+  const matches = (task: Task): boolean => !task.retriedAs && (!state || jobStatus(task).state === state);
+  return (await listTasks(space, queue, options, filters, matches)).map((task) => ({
+    job: new Job(space, task.id, { id: task.mailboxId }),
+    label: task.label!,
+    state: jobStatus(task).state,
+    createdAt: new Date(task.createdAt),
+    endedAt: task.endedAt === undefined ? null : new Date(task.endedAt),
+    build: task.build ?? null,
+    forkOf: task.forkOf ?? null,
+  }));
+}
+
+async function timeOrAge(
+  space: Space,
+  given: Duration | Moment | undefined,
+  what: string,
+  signal: AbortSignal | undefined,
+): Promise<string | undefined> {
+  if (!isDuration(given)) return timestamp(given, what);
+  return space.timestampAfter(-durationMs(given, what), signal);
+}
+
+function isDuration(given: Duration | Moment | undefined): given is Duration {
+  return typeof given === 'string' ? !/^\d{4}-/.test(given) : typeof given === 'number' || isTemporal(given, 'Duration');
 }
 
 export interface FailedOptions extends Abortable {

@@ -120,7 +120,7 @@ function serveQueue(
         const { build, leftovers } = run.space.connection.config;
         return await receive(run.space, {
           ...poll,
-          build: queue.durable && build,
+          build,
           leftovers: leftovers || undefined,
           historyFormat,
           onExpiry: 'CHARGE',
