@@ -24,7 +24,7 @@ from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.streams import state as streams
-from runstate_statemachine.primitives.tasks import admission, application_events, history_handlers, subscriptions
+from runstate_statemachine.primitives.tasks import admission, application_events, forks, history_handlers, subscriptions
 from runstate_statemachine.primitives.timers import recurrence
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.work_limits import state as work_limits
@@ -157,6 +157,7 @@ def limits() -> str:
             "Participants per barrier": f"{barriers.TARGET_MAX:,}",
             "Subscribers per job": f"{subscriptions.SUBSCRIBERS_MAX:,}",
             "Records in a job's history": f"{histories.RECORDS_MAX:,}, or {histories.NUMBER_MAX:,} with discarded ones",
+            "Records that a [fork](forks.md#forks) copies": f"{forks.COPIED_MAX:,}",
             "Bodies, questions and received messages in a job's history": f"{histories.BYTES_MAX >> 20} MiB",
             "A job's own pieces in its [stream](streams.md#limits)": f"{streams.BYTES_MAX >> 20} MiB",
             "Pending messages per job": f"{histories.PENDING_MAX:,}",

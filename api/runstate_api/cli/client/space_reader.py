@@ -65,11 +65,12 @@ class SpaceReader:
             if cursor is None:
                 return
 
-    def pages(self, path: str, limit: int | None = PAGE_ROWS, **query: object) -> Iterator[dict[str, Any]]:
+    def pages(self, path: str, **query: object) -> Iterator[dict[str, Any]]:
         """Yield every page of a paginated list, for a caller that needs more than its rows."""
-        yield (page := self.get(path, limit=limit, **query))
+        query = {"limit": PAGE_ROWS, **query}
+        yield (page := self.get(path, **query))
         while page["nextCursor"] is not None:
-            yield (page := self.get(path, cursor=page["nextCursor"], limit=limit, **query))
+            yield (page := self.get(path, cursor=page["nextCursor"], **query))
 
     def path(self, path: str) -> str:
         """Convert a path relative to the space into an absolute one."""

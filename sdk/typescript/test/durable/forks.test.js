@@ -29,10 +29,16 @@ test('finds jobs by label, time, state and build in the current run', async (sce
     [{ until: new Date('2020-01-01') }, []],
   ]) {
     const ids = (await grade.jobs(filters)).map(({ job }) => job.id);
-    assert.deepEqual(ids, jobs.map(({ id }) => id));
+    assert.deepEqual(
+      ids,
+      jobs.map(({ id }) => id),
+    );
   }
   const own = await use(customer, () => grade.jobs({ search: 'charger' }));
-  assert.deepEqual(own.map(({ label, build }) => [label, build]), [['The charger melted', 'old']]);
+  assert.deepEqual(
+    own.map(({ label, build }) => [label, build]),
+    [['The charger melted', 'old']],
+  );
   await assert.rejects(grade.jobs({ state: 'done' }), /state: must be one of/);
 });
 
@@ -47,7 +53,10 @@ for (const hasEnded of [false, true]) {
         await lookUp();
         const draft = await scene.ask('draft');
         await scene.act('check');
-        return { replies: [draft, await scene.ask(rubric)], ids: [context().jobId, await part.runId(), await publish()] };
+        return {
+          replies: [draft, await scene.ask(rubric)],
+          ids: [context().jobId, await part.runId(), await publish()],
+        };
       });
       await part.finish();
       return result;
@@ -118,7 +127,11 @@ it('opens an exported job of format 1 that the Python SDK has written', async ()
 it('refuses other files', async () => {
   await using folder = await mkdtempDisposable(join(tmpdir(), 'export-'));
   const path = join(folder.path, 'job.json');
-  for (const [text, cause] of [['[', /not an/], ['null', /not an/], ['{"exportedJob": 2}', /format 2/]]) {
+  for (const [text, cause] of [
+    ['[', /not an/],
+    ['null', /not an/],
+    ['{"exportedJob": 2}', /format 2/],
+  ]) {
     await writeFile(path, text);
     await assert.rejects(read(path), cause);
   }

@@ -4,6 +4,8 @@ A retry from a step continues the job, so it discards the later records and need
 another job. It has its own `historyId`, and so its own keys, and no parent, children, cost or stream of the original.
 """
 
+from typing import Any
+
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -98,7 +100,7 @@ def fork(context: Context, request: ForkTask) -> TaskView:
     return task_view(context, task_histories.store(context, created, replace(history, fork_of=task.task_id)))
 
 
-def _conflict(request: ForkTask, cause: str, **details: str | int) -> ApiError:
+def _conflict(request: ForkTask, cause: str, **details: Any) -> ApiError:
     return ApiError(CONFLICT, f"failed to fork job {request.task_id} from step {request.from_step}: {cause}", **details)
 
 
@@ -229,7 +231,7 @@ def _kept_records(view: View, history: History, request: ForkTask) -> list[Histo
                 f"wait {record.ends} has received a message, which may approve only what the original did next; fork "
                 f"from step {record.ends} to wait again, or pass keep_answers (keepAnswers, --keep-answers)",
                 reason="keeps_answer",
-                step=record.ends or 0,
+                step=record.ends,
             )
     return records
 

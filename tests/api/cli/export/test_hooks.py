@@ -46,6 +46,20 @@ async def test_kept_history_keeps_its_input(api, move):
     assert history["input"] == {"to": "Lisbon"}
 
 
+@pytest.mark.parametrize(("step", "inherited"), [(1, None), (2, 1)])
+@served
+async def test_moved_fork_still_knows_which_records_are_copies(api, move, step, inherited):
+    taken = await start_step(api, await locate(api))
+    outcome = {"number": 2, "kind": "outcome", "ends": 1, "body": ""}
+    await post(api, f"/messages/{taken['messageId']}/steps", token=taken["token"], format=1, records=[outcome])
+    await end(api, taken, "nack", retry=False)
+    api.key = await api.make_key("work", "read", "content")
+    key = (await post(api, f"/tasks/{taken['taskId']}/fork", fromStep=step))["taskKey"]
+    await move(api)
+    history = await api.call("GET", f"/tasks/{(await tasks(api))[key]['id']}/steps")
+    assert history.body.get("inherited") == inherited
+
+
 @served
 async def test_move_keeps_a_received_failure_out_of_a_bulk_retry(api, move):
     taken = await start_step(api, await locate(api))

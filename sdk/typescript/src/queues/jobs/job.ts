@@ -273,7 +273,11 @@ export class Job<R = unknown> {
    * keep an answer, `details.reason` is `'keeps_answer'`.
    */
   async fork(options: ForkOptions): Promise<Job<R>> {
-    const { fromStep, keepAnswers = false, signal } = checkOptions(options, ['fromStep', 'keepAnswers', 'signal'], 'fork');
+    const {
+      fromStep,
+      keepAnswers = false,
+      signal,
+    } = checkOptions(options, ['fromStep', 'keepAnswers', 'signal'], 'fork');
     const body = { fromStep: checkCount(fromStep, 'fromStep'), keepAnswers: checkFlag(keepAnswers, 'keepAnswers') };
     const request = async (idempotencyKey?: string): Promise<[string, string]> => {
       const params = { taskId: (await this.#current(signal)).id };

@@ -1,6 +1,16 @@
 /** Finds the jobs of a queue in a run and its descendants, lists the waiting and the failed ones, and retries the latter. */
 
-import { type Abortable, checkCount, checkOptions, type Duration, durationMs, isTemporal, type Moment, show, timestamp } from '../../config/arguments.js';
+import {
+  type Abortable,
+  checkCount,
+  checkOptions,
+  type Duration,
+  durationMs,
+  isTemporal,
+  type Moment,
+  show,
+  timestamp,
+} from '../../config/arguments.js';
 import { retryWhileBusy } from '../../core/session/batch.js';
 import type { Space } from '../../core/session/space.js';
 import type { RequestParts } from '../../core/transport/routes.js';
@@ -191,7 +201,9 @@ async function timeOrAge(
 }
 
 function isDuration(given: Duration | Moment | undefined): given is Duration {
-  return typeof given === 'string' ? !/^\d{4}-/.test(given) : typeof given === 'number' || isTemporal(given, 'Duration');
+  return typeof given === 'string'
+    ? !/^\d{4}-/.test(given)
+    : typeof given === 'number' || isTemporal(given, 'Duration');
 }
 
 export interface FailedOptions extends Abortable {
