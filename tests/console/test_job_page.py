@@ -95,7 +95,7 @@ def test_a_job_with_an_undo_is_retried_only_after_it_and_from_the_start(console,
     hook = job.start_hook()
     swarm.do("POST", f"/messages/{hook['messageId']}/nack", {"token": hook["token"], "retry": False})
     console.open("tasks", job.id)
-    expect(console.main).to_contain_text("Its failure hook has failed. A retry has to wait")
+    expect(console.main).to_contain_text("Cannot be retried: its failure hook has failed to undo its steps")
     expect(console.main.get_by_role("button", name="Retry")).to_have_count(0)
     console.main.get_by_role("link", name="failure hook").click()
     expect(console.heading).to_have_text("Job hook of ticket-17 failed")
@@ -106,7 +106,7 @@ def test_a_job_with_an_undo_is_retried_only_after_it_and_from_the_start(console,
     expect(console.main).to_contain_text("Its failure hook undid its steps at ")
     expect(console.main.locator(".calls .btn")).to_have_count(0)
     console.button("Retry…").click()
-    expect(console.dialog).to_contain_text("It starts over, because its failure hook has undone its steps.")
+    expect(console.dialog).to_contain_text("It starts over, because its failure hook undoes its steps.")
 
 
 def test_a_job_of_a_stopped_run_says_why_it_has_no_retry_and_that_its_step_is_unfinished(console, swarm):

@@ -144,10 +144,9 @@ function hookBanner({ hook, hookFor, endedHook, actions }) {
   if (endedHook) return endedHookBanner(endedHook);
   if (!hook) return actions?.startsOver && banner('Its failure hook has run, and may have undone its steps.');
   const name = hook.taskId ? link(to('tasks', hook.taskId), 'failure hook') : 'failure hook';
-  const blocks = hook.undo && ' A retry has to wait until it has undone the steps, and then starts from the first.';
   const keeps = hook.undo && hook.failed && h` Its run is not purged until you retry the hook, or give it up with
 <code>runstate cancel ${hook.taskId}</code>.`;
-  return banner(h`Its ${name} ${hook.failed ? 'has failed' : 'has yet to finish'}.${blocks}${keeps}`,
+  return banner(h`Its ${name} ${hook.failed ? 'has failed' : 'has yet to finish'}.${keeps}`,
     hook.failed ? 'bad' : 'wait');
 }
 
@@ -163,8 +162,8 @@ function outcomeBanner(work) {
 }
 
 /** Why there is no button to run it again, unless another banner says so. */
-function obstacleBanner({ actions, state, hook, outcomeReason }) {
-  if (!actions?.obstacle || hook?.undo || outcomeReason === 'group_finalized') return null;
+function obstacleBanner({ actions, state, outcomeReason }) {
+  if (!actions?.obstacle || outcomeReason === 'group_finalized') return null;
   const verb = state === 'DEAD' ? 'requeued' : 'retried';
   return banner(h`<b>Cannot be ${verb}:</b> ${withCode(actions.obstacle)}.`, 'off');
 }

@@ -72,7 +72,7 @@ export function failedJobs(failures) {
 const RETRY_EFFECT = 'A retry is a new job with the same input and a fresh count of attempts.';
 const REOPENS = 'It reopens the failed steps that it waits for, and those that its named gather cancelled.';
 const RESUMES = 'It resumes after the steps and model calls that have succeeded.';
-const STARTS_OVER = 'It starts over, because its failure hook has undone its steps. Every step runs again, and every ' +
+const STARTS_OVER = 'It starts over, because its failure hook undoes its steps. Every step runs again, and every ' +
   'model call is paid for again.';
 const FIX_FIRST = 'If the cause is in the code, fix it and restart the workers first.';
 const LEADS_DECIDE = 'That lead may have replaced the work, and its own retry reopens the jobs that it needs.';
