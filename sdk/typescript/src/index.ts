@@ -69,7 +69,6 @@ export type { LimitOptions, SlotsOptions, TakeOptions } from './limits/capacity.
 export type { OnceFunction, OnceOptions } from './limits/once/decorator.js';
 export type { UnitsOption } from './limits/requirements.js';
 export type { QueueDeclaration, SetupOptions } from './limits/setup.js';
-export type { ExportedJob } from './durable/history/job-file.js';
 export type { Failure } from './queues/failures.js';
 export type { GatherOptions } from './queues/gather/gather.js';
 export type { Batch, MapOptions, Row } from './queues/map/batch.js';

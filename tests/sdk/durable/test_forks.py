@@ -12,8 +12,9 @@ from runstate import ConfigError, ConflictError, NotFoundError, step
 from runstate.durable.history import job_file
 from runstate.durable.history.content import read_bodies, read_contents
 from runstate.testing import server
-from tests.sdk.durable.scene import Scene
+from tests.sdk.durable.scene import Scene, wait_for
 from tests.sdk.support.fixtures import FOLDER
+from tests.sdk.support.workers import serving
 
 LARGE = "Grüße 😀 " * 10_000
 
@@ -89,6 +90,32 @@ def test_fork_replays_the_earlier_calls_and_runs_the_rest_as_another_job(scene, 
     assert (scene.effects, new_identity[0]) == (["look up", "check"], scene.job.id)
     assert set(identity).isdisjoint(new_identity)
     assert original.result() == [replies, identity]
+
+
+def test_fork_has_its_own_sub_agents_and_stream_and_undoes_only_its_own_steps(scene):
+    undone = []
+    writer = scene.client.agent("writer", lambda text: scene.effects.append(text) or runstate.context().job_id)
+
+    async def program():
+        earlier = await writer.asend("outline")
+        await scene.act("reserve")
+        await scene.act("charge")
+        scene.sub_agents = [await earlier.aresult(), await writer.acall("draft")]
+        if not scene.first_time("success"):
+            raise runstate.NonRetryableError("no seats")
+
+    queue = scene.start(program, agent=True, keep_history="7d", stream=True)
+    queue.on_failure(lambda failure: undone.append([each.number for each in failure.steps]), undo=True)
+    scene.finish()
+    before = scene.sub_agents
+    charge = [each.number for each in scene.job.steps() if each.name == "act"][1]
+    pieces = list(scene.job.stream())
+    fork = scene.job.fork(from_step=charge)
+    with serving(scene.client):
+        assert [piece.kind for piece in fork.stream()] == ["incomplete"]
+        wait_for(lambda: undone)
+    assert (scene.sub_agents[0] == before[0], scene.sub_agents[1] == before[1]) == (True, False)
+    assert (min(undone[0]), list(scene.job.stream())) == (charge, pieces)
 
 
 def test_fork_asks_again_unless_it_may_keep_the_answer(scene):

@@ -11,18 +11,16 @@ export const FORMAT = 1;
 
 type Page = Wire<'ExportedJob'>;
 
-/** A job with its input, its result and its history, as `Job.export` returns it. */
-export interface ExportedJob extends Omit<Page, 'nextCursor'> {
-  /** The values that are in the payload store, by their hashes. A file from the console lacks this. */
-  payloads?: Record<string, unknown>;
-}
+/** `payloads` has the values that are in the payload store, by their hashes. A file from the console lacks it. */
+export type ExportedJob = Omit<Page, 'nextCursor'> & { payloads?: Record<string, unknown> };
 
 /** Returns the file for the pages of `GET /tasks/{id}/export`. */
 export async function assemble(
   pages: readonly Page[],
   readStored: (reference: Reference) => Promise<unknown>,
 ): Promise<ExportedJob> {
-  const { nextCursor: _, ...first } = pages[0]!;
+  const first: ExportedJob & { nextCursor?: unknown } = { ...pages[0]! };
+  delete first.nextCursor;
   const payloads: Record<string, unknown> = {};
   const file = {
     ...first,

@@ -34,7 +34,7 @@ import { isOwnSignal } from '../../core/work/context.js';
 import { callingJob, duringAttempt, waitingForQueue } from '../../core/work/job-context.js';
 import { interruptible } from '../../core/work/regions.js';
 import { writePrepared } from '../../durable/engine/stored-values.js';
-import { assemble, type ExportedJob, write } from '../../durable/history/job-file.js';
+import { assemble, write } from '../../durable/history/job-file.js';
 import { watchingOwnTimer } from '../../durable/other-jobs/job-waits.js';
 import { type Child, endingOf } from '../../durable/other-jobs/recorded-call.js';
 import { type JobWait, routines } from '../../durable/state/routines.js';
@@ -297,7 +297,7 @@ export class Job<R = unknown> {
    * @throws ConflictError The job has not ended, or its content is gone.
    * @throws ConfigError The job has values in a payload store, and this client has none.
    */
-  async export(path?: string, options: Abortable = {}): Promise<ExportedJob> {
+  async export(path?: string, options: Abortable = {}): Promise<Record<string, unknown>> {
     const space = this.#space;
     const { signal } = checkOptions(options, ['signal'], 'export');
     const params = { taskId: (await this.#current(signal)).id };
