@@ -100,7 +100,8 @@ export class Region {
       await this.drain();
       started = this.#started;
       await sleep(IDLE_MS, this.closed).catch(() => {});
-    } while (this.#started > started && !this.ended.aborted);
+      // A call can also begin between the end of `drain` and the count, and may still be running.
+    } while ((this.#started > started || this.#running.size > 0) && !this.ended.aborted);
   }
 
   #leave(): void {
