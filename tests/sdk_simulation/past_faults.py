@@ -204,4 +204,19 @@ PAST_FAULTS = {
         "is_group=True), part='fleeting'), raise_(outage='fatal'), streams=True)",
         "--style fan-outs --seed 411927",
     ),
+    "replayed_error_cancels_work_that_had_begun": (
+        "agent(draft(part='fleeting'), saga(parallel(step(raise_()), model(), sequence(effect(takes=0.3), effect()), "
+        "effect(), permits=2)), approval(), streams=True)",
+        "--mode threads --style fan-outs --seed 412468",
+    ),
+    "replayed_error_cancels_a_branch_before_its_model_call": (
+        "agent(draft(), catch(parallel(sequence(effect(takes=0.3), effect(queued=True)), step(sequence("
+        "effect(takes=0.7), flaky_effect())), paid(queued=True), sequence(effect(), delay(varies=True), model()), "
+        "is_group=True, permits=2)), raise_(queued=True, outage='fatal'), queue='shipped')",
+        "--style fan-outs --seed 414009 --incident deploy@30",
+    ),
+    "pause_leaves_a_call_that_has_just_begun": (
+        "agent(parallel(sequence(loop(once()), once()), timer()))",
+        "--mode typescript --style bare-branches --seed 1",
+    ),
 }

@@ -79,9 +79,26 @@ async def take_turn(call: DurableCall, record: Record) -> None:
         return
     if due_at := call.routine.give_ups.due_at(record):
         await _wait_until(call, due_at)
+    if record.is_error:
+        await _prepare_error(call, record)
     await call.hand_over()
     if record.failed:
         call.routine.note_error()
+
+
+async def _prepare_error(call: DurableCall, error: Record) -> None:
+    """A replayed error returns at once, so it can cancel other branches before they reach their recorded calls.
+
+    A model call that it has cut off need not be made again. Work in a thread cannot be cut off, and gets time to begin.
+    """
+    routine = call.routine
+    with call.store.lock:
+        following = routine.replay.calls_after(error.number)
+        for each in following:
+            if each.kind == "model" and (each.body.get("aborted") or routine.give_ups.includes(each.body["key"])):
+                routine.skip(each)
+    if call.blocking and following and not following[0].body.get("own"):
+        await _wait_until(call, clock.monotonic() + IDLE_SECONDS)
 
 
 async def wait_for_turn(call: DurableCall, record: Record | None, *, own: Record | None = None) -> None:

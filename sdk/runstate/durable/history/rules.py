@@ -65,6 +65,11 @@ class Record:
         return bool(self.body.get("ordered")) if self.kind == "note" else "withdrawn" not in self.body
 
     @property
+    def is_error(self) -> bool:
+        """Whether it is a failed call, or the ending of another job that has no result."""
+        return self.failed or ("task" in self.body and self.body["task"]["state"] != "SUCCEEDED")
+
+    @property
     def place(self) -> float:
         """Its position in that order. A note from the middle of a replay comes before the record of its `turn`."""
         return self.number if "turn" not in self.body else self.body["turn"] - 1 + self.number / _NUMBERS
@@ -432,6 +437,16 @@ class Replay:
         later = [record for record in self._history.tail(self._routine) if record.place > awaited.place]
         is_last_note = awaited.kind == "note" and awaited.place > self._history.last_start(self._routine)
         return [awaited, *later] if awaited in self._tail or is_last_note else []
+
+    def calls_after(self, number: int) -> list[Record]:
+        """Return the calls after a number that have yet to be returned, up to and including the first start."""
+        calls = []
+        for record in self._due.values():
+            if record.number > number and "key" in record.body:
+                calls.append(record)
+                if record.kind in STARTS:
+                    break
+        return calls
 
     def next_start(self, after: int) -> Record | None:
         """Return the first start after a number that has yet to be returned."""

@@ -90,6 +90,10 @@ class GiveUps:
         self._timers: list[tuple[Record, float]] = []  # each note, and when its timer fires in this pass
         self._starts: list[Record] = []
 
+    def includes(self, key: str) -> bool:
+        """Return whether the caller of a call has given up on it in an earlier pass."""
+        return key in self._notes
+
     def recall(self, key: str, outcome: Record | None, began_at: float) -> float | None:
         """Return the seconds after which the caller of a call has given up on it before, if it has."""
         note = self._notes.get(key)

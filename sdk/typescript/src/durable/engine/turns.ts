@@ -12,7 +12,7 @@ import { abortable } from '../../core/runtime/signals.js';
 import type { Interrupted } from '../../core/work/regions.js';
 import { DivergedError } from '../../errors.js';
 import { CHANGED_QUESTION, describe, explain, HELD_PERMITS, NO_MODEL_CALL } from '../history/divergence.js';
-import { type HistoryRecord, isStart, placeOf } from '../history/rules.js';
+import { type HistoryRecord, isError, isStart, placeOf } from '../history/rules.js';
 import { otherBuilds } from '../state/builds.js';
 import { Restart } from '../state/restarts.js';
 import { type Execution, type NotedCall, type Routine, THROWN, TICK_MS } from '../state/routines.js';
@@ -46,6 +46,8 @@ export async function play(routine: Routine, record: HistoryRecord, call: NotedC
 /** Waits until a record may return to its caller. The caller then passes the turn on. */
 export async function takeTurn(routine: Routine, record: HistoryRecord, call: NotedCall): Promise<void> {
   await waitForTurn(routine, record, call, undefined, record);
+  // A replayed error returns at once, so it can abort other branches before they reach the calls that it has cut off.
+  if (isError(record)) for (const each of routine.replay.abortedAfter(record.number)) routine.skip(each);
   await setImmediate(); // or this record could overtake the next call of the previous record's caller
 }
 

@@ -96,6 +96,11 @@ export function timeoutsOf(job: string): string {
   return `${job} with a timeout`;
 }
 
+/** Returns whether a record is a failed call, or the ending of another job that has no result. */
+export function isError({ failed, body }: HistoryRecord): boolean {
+  return failed === true || (body.task !== undefined && (body.task as { state: string }).state !== 'SUCCEEDED');
+}
+
 export function isStart({ kind }: { kind: string }): boolean {
   return kind === 'step' || kind === 'wait';
 }
@@ -517,6 +522,16 @@ export class Replay {
     const later = this.#history.tail(this.#routine).filter(({ number }) => number > placeOf(awaited));
     const isLastNote = awaited.kind === 'note' && placeOf(awaited) > this.#history.lastStart(this.#routine);
     return this.#tail.has(awaited) || isLastNote ? [awaited, ...later] : [];
+  }
+
+  /** Returns the aborted model calls that have yet to be returned, between a number and the next start. */
+  abortedAfter(number: number): HistoryRecord[] {
+    const aborted = [];
+    for (const record of this.#due.values()) {
+      if (record.number > number && isStart(record)) break;
+      if (record.number > number && record.body.aborted) aborted.push(record);
+    }
+    return aborted;
   }
 
   /** Returns the first start that has yet to be returned after a number, by default that of the awaited record. */

@@ -125,6 +125,25 @@ describe('a stream that is closed early', { concurrency: true }, () => {
     assert.match((await scene.bodies()).join(), /"aborted":true/);
   });
 
+  test('by the error of another branch need not be reached again', async (scene) => {
+    const post = slowProvider(scene);
+    const isOpen = deferred();
+    const fail = step(() => isOpen.promise.then(() => Promise.reject(new Error('down'))), { name: 'fail' });
+    const read = async (signal) => {
+      if (!scene.firstTime('read')) await sleep(60_000, undefined, { signal });
+      const response = await post(STREAMED, { signal });
+      isOpen.resolve();
+      await response.text();
+    };
+    const program = async () => {
+      const controller = new AbortController();
+      await Promise.allSettled([fail().catch(() => controller.abort()), read(controller.signal)]);
+      await scene.act('apologize');
+      return 'done';
+    };
+    assert.equal(await scene.runTwice(program), 'done');
+  });
+
   test('by its signal is no warning', async (scene) => {
     const post = slowProvider(scene);
     const program = async () => {
