@@ -22,7 +22,7 @@ from runstate_api.cli.core.messages import report
 # The module of each command, except `completion`, which needs them all.
 MODULES = {
     "up": "local.up",
-    **{name: name for name in ("demo", "mcp", "meter", "space")},
+    **{name: name for name in ("demo", "map", "mcp", "meter", "space")},
     **{name: f"observe.{name}" for name in ("runs", "jobs", "queues", "holders", "waits", "spending", "events")},
     **{name: f"observe.{name}" for name in ("explain", "export", "tail", "top", "failed", "questions")},
     **{name: f"control.{name}" for name in ("retry", "fork", "send", "stop", "purge", "pause", "unschedule")},

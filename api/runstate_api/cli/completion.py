@@ -39,8 +39,8 @@ def _run(root: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
                 action.help = None  # the root hides its commands to list them in groups, and shtab would skip them
                 for command in action.choices.values():
                     prepare(command)
-            elif action.metavar in ("PATH", "DIR"):
-                vars(action)["complete"] = shtab.FILE if action.metavar == "PATH" else shtab.DIRECTORY
+            elif action.metavar in ("PATH", "FILE", "DIR"):
+                vars(action)["complete"] = shtab.DIRECTORY if action.metavar == "DIR" else shtab.FILE
 
     prepare(root)
     script = shtab.complete(root, arguments.shell)

@@ -21,6 +21,7 @@ GROUPS = {
         "export",
     ),
     "Control work": (
+        "map",
         "failed",
         "retry",
         "fork",
