@@ -117,7 +117,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         "agent|queue(repeatable_tools)"
     ),
     "These are other spellings of what the generator uses.": "sleep(until) budget|limit|slots(fn) Meter.transport",
-    "A durable job cannot call this.": "Queue.map Batch BatchProgress Row",
+    "A durable job cannot call this.": "Queue.map BatchProgress Row",
     "The SDK's own modules call these, although their names are public.": "Queue.address Queue.task",
 }
 

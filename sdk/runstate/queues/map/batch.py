@@ -163,7 +163,7 @@ class _Loop[I, R]:
         self._tracker.estimate(await self._call(self._window.spending()))
         bar = Bar(self._progress, is_wanted=self._options.progress)
         try:
-            while self._has_inputs or self._open:
+            while self._has_rows:
                 bar.draw(self._tracker.summary())
                 tasks = await self._take_inputs()
                 wait = not (self._has_room or self._is_due)
@@ -177,7 +177,7 @@ class _Loop[I, R]:
                     yield self._ready.pop(index)
                 if self._is_failing and not self._open:
                     raise self._failed() from self._last_failure
-                if self._open and clock.monotonic() >= self._check_at:
+                if self._has_rows and clock.monotonic() >= self._check_at:
                     await self._check()
             self._progress.waits = []
             self._tracker.estimate(await self._call(self._window.spending()))
@@ -190,6 +190,10 @@ class _Loop[I, R]:
 
     async def _call[T](self, call: Coroutine[Any, Any, T], *, shield: bool = False) -> T:
         return run_sync(call, shield=shield) if self._blocking else await run_async(call, shield=shield)
+
+    @property
+    def _has_rows(self) -> bool:
+        return self._has_inputs or bool(self._open)
 
     @property
     def _is_failing(self) -> bool:

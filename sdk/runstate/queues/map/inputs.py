@@ -20,7 +20,7 @@ def check_inputs(inputs: Any) -> None:
         return
     if not (hasattr(inputs, "iloc") or hasattr(inputs, "iter_rows")):
         raise ConfigError(f"map: can read the data frames of pandas and Polars, but not a {kind}. Pass its rows.")
-    if len(set(inputs.columns)) < len(inputs.columns):
+    if len(set(map(str, inputs.columns))) < len(inputs.columns):
         raise ConfigError("map: two columns of the data frame have the same name. Rename one, or it would be lost.")
 
 
@@ -40,7 +40,7 @@ def _is_frame(inputs: Any) -> bool:
 
 def _frame_rows(frame: Any) -> Iterator[dict[str, Any]]:
     for row in _pandas_rows(frame) if hasattr(frame, "iloc") else frame.iter_rows(named=True):
-        yield {name: _plain(cell) for name, cell in row.items()}
+        yield {str(name): _plain(cell) for name, cell in row.items()}
 
 
 def _pandas_rows(frame: Any) -> Iterator[dict[str, Any]]:

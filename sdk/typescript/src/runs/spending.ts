@@ -79,7 +79,10 @@ function parseQuery({ by = 'run', period = 'current', runId }: SpendingOptions) 
 }
 
 /** Returns the rows and the periods of all pages of `GET /spending`. */
-export async function readPages(space: Space, query: RequestParts<'GET /spending'>['query']) {
+export async function readPages(
+  space: Space,
+  query: RequestParts<'GET /spending'>['query'],
+): Promise<{ rows: SpendingRow[]; periods: Wire<'SpendingPeriod'>[] }> {
   const rows: SpendingRow[] = [];
   const periods: Wire<'SpendingPeriod'>[] = [];
   for (let cursor: string | undefined; ;) {

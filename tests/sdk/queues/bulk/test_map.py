@@ -212,7 +212,7 @@ def test_resuming_reads_the_finished_rows_in_bulk(client, name, traffic):
         list(queue.map(range(256), name="v1"))
     traffic.requests.clear()
     assert results(queue.map(range(256), name="v1")) == list(range(256))
-    assert len(traffic.requests) <= 10
+    assert sum(request[0].path.startswith("/tasks") for request in traffic.requests) == 3
 
 
 @pytest.mark.parametrize(
@@ -231,6 +231,24 @@ def test_lost_responses_lose_no_row(client, double, calls, traffic, fault):
     with serving(client):
         assert results(double.map(range(6), name="v1", window=3)) == [0, 2, 4, 6, 8, 10]
     assert (paths, set(calls.values())) == (set(), {1})
+
+
+@pytest.mark.slow
+def test_batch_outlasts_a_leader_kill(crashable_cluster, name, calls):
+    async def handler(number):
+        calls[number] += 1
+        return number
+
+    with Runstate(**options(crashable_cluster.space(), run=name)) as client:
+        echo = client.agent(name, handler)
+        found = []
+        with serving(client):
+            for row in echo.map(range(60), name="v1", window=20, ordered=True):
+                found.append(row.result)
+                if row.index == 10:
+                    crashable_cluster.leader().program.kill()
+    assert found == list(range(60))
+    assert calls.keys() == set(range(60))
 
 
 def test_large_rows_pass_through_a_store_with_a_key_that_cannot_read_events(shared_space, name, tmp_path):
@@ -291,15 +309,15 @@ def test_rows_of_a_data_frame_become_plain_data(client, name):
     class Frame:
         """Has what `map` uses of Polars."""
 
-        columns = ("id", "note")
+        columns = ("id", 1)
         shape = (1, 2)
 
         def iter_rows(self, named):
-            yield {"id": array.array("q", [2**63 - 1]), "note": float("nan")}
+            yield {"id": array.array("q", [2**63 - 1]), 1: float("nan")}
 
     echo = client.queue(name, lambda row: row)
     with serving(client):
-        assert results(echo.map(Frame(), name="v1")) == [{"id": [2**63 - 1], "note": None}]
+        assert results(echo.map(Frame(), name="v1")) == [{"id": [2**63 - 1], "1": None}]
 
 
 def test_calls_that_cannot_work_are_refused(client, name, double):

@@ -163,7 +163,7 @@ class Loop {
     if (loops.add(this).size === 1) process.on('SIGINT', onInterrupt);
     try {
       this.#tracker.estimate(await this.#window.spending());
-      while (this.#hasInputs || this.#open.size > 0) {
+      while (this.#hasRows) {
         this.#bar.draw(this.#tracker.summary());
         for (const ended of await this.#exchange(await this.#takeInputs())) await this.#note(ended);
         for (let row = this.#due; row !== undefined; row = this.#due) {
@@ -173,7 +173,7 @@ class Loop {
           yield row;
         }
         if (this.#isFailing && this.#open.size === 0) throw this.#failed();
-        if (this.#open.size > 0 && now() >= this.#checkAt) await this.#check();
+        if (this.#hasRows && now() >= this.#checkAt) await this.#check();
       }
       this.#progress.waits = [];
       this.#tracker.estimate(await this.#window.spending());
@@ -198,6 +198,10 @@ class Loop {
       );
     }
     await this.#publish(false);
+  }
+
+  get #hasRows(): boolean {
+    return this.#hasInputs || this.#open.size > 0;
   }
 
   get #isFailing(): boolean {
