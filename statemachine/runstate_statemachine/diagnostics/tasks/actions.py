@@ -39,6 +39,7 @@ class Actions(Response, frozen=True):
 
 
 def actions_of(view: View, message: Message) -> Actions:
+    """Return what the cluster would accept for a task or message now."""
     if message.state == DEAD:
         obstacle = dead_letters.obstacle(view, message)
         return Actions(["discard"], obstacle) if obstacle else Actions(["requeue", "discard"])

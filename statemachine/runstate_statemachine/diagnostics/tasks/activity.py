@@ -108,7 +108,7 @@ def _awaited(view: View, reader: WaitReader, task: Message, state: str) -> str |
     queue = view.rows(QUEUES)[task.mailbox_id]
     if task.lease is not None and state == LEASED:
         left_ms = task.lease.deadline_ms - view.lease_now_ms - (view.read_now_ms - view.wall_now_ms)
-        if left_ms < task.lease.seconds * 1000 / 2:  # a worker renews it after each third
+        if left_ms < task.lease.seconds * 1000 // 2:  # a worker renews it after each third
             return "the lease of an unresponsive worker to expire"
         waiter = progress.limiting_waiter(view, task)
         return None if waiter is None else f"the limit {summarize_resource(view, waiter.kind, waiter.line).name!r}"

@@ -63,7 +63,7 @@ class ForkTask(Request, frozen=True):
     drains=False,
     audit=Audit.JOB,
     statuses=(201,),
-    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
+    errors=(FORBIDDEN, NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=("task.submitted", "scope.created", *backlog.SWEPT_EVENTS),
 )
 def fork(context: Context, request: ForkTask) -> TaskView:
