@@ -49,10 +49,11 @@ def is_found(queue, job, within):
 
 
 def call(job, method):
-    """Call any method with a text for each required argument, and start to consume what it returns."""
+    """Call any method with a value for each required argument, and start to consume what it returns."""
     function = getattr(job, method)
     required = [each for each in inspect.signature(function).parameters.values() if each.default is each.empty]
-    returned = function(*["text" for _ in required])
+    numbers = {each.name: 1 for each in required if each.name == "from_step"}
+    returned = function(*["text" for each in required if each.name not in numbers], **numbers)
 
     async def consume():
         await (returned if inspect.isawaitable(returned) else anext(returned))

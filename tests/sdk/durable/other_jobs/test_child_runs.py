@@ -8,7 +8,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate._core.runtime.loop import run_sync
 from runstate.durable.history.upcast import Origin
-from runstate.queues.queue import Queue
+from runstate.queues.sending import Submission
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving
 
@@ -46,11 +46,11 @@ def test_a_lead_that_has_paused_rejoins_its_gather(scene, agents, is_nested, nam
 
 
 def test_a_send_whose_outcome_was_not_recorded_finds_its_job(scene, agents, monkeypatch):
-    submit = Queue._submit
+    submit = Submission._submit
 
-    async def submit_and_restart(queue, *args):
-        sent = await submit(queue, *args)
-        if queue is agents.queue and scene.first_time("send"):
+    async def submit_and_restart(submission, *args):
+        sent = await submit(submission, *args)
+        if submission._queue_name == agents.queue.name and scene.first_time("send"):
             raise runstate.RetryLater(0)
         return sent
 
@@ -58,7 +58,7 @@ def test_a_send_whose_outcome_was_not_recorded_finds_its_job(scene, agents, monk
         with runstate.use(scene.client.child("research")):
             return await agents.queue.acall("tides")
 
-    monkeypatch.setattr(Queue, "_submit", submit_and_restart)
+    monkeypatch.setattr(Submission, "_submit", submit_and_restart)
     assert scene.run(lead) == "tides"
     assert agents.started == ["tides"]
 

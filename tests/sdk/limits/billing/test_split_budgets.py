@@ -204,13 +204,13 @@ def test_a_bill_has_every_customer_of_its_period_and_the_refused_one_is_at_its_c
         with pytest.raises(ConfigError, match="tag:customer"):
             rs.budgets.spending("plan", by="customer")
 
-        read_pages = spending._read_pages
+        read_pages = spending.read_pages
 
         async def across_midnight(*arguments):
-            monkeypatch.setattr(spending, "_read_pages", read_pages)
+            monkeypatch.setattr(spending, "read_pages", read_pages)
             rows, periods = await read_pages(*arguments)
             return rows[:1], [periods[0], periods[1] | {"start": current["end"]}]
 
         made.advance(86_400)
-        monkeypatch.setattr(spending, "_read_pages", across_midnight)
+        monkeypatch.setattr(spending, "read_pages", across_midnight)
         assert rs.budgets.spending("plan", by="tag:customer", period="previous") == current
