@@ -10,7 +10,6 @@ import { callingJob, type JobContext } from '../core/work/job-context.js';
 import { type TraceFields, traceSend } from '../core/work/tracing.js';
 import { writePrepared } from '../durable/engine/stored-values.js';
 import { ConfigError, ConflictError, StoppedError } from '../errors.js';
-import { Requirements } from '../limits/requirements.js';
 import { sendJobAsStep } from '../runs/implicit-steps.js';
 import { currentRun, followsUse, Run } from '../runs/run.js';
 import { countCall, type Counts, increment } from '../runs/senders.js';
