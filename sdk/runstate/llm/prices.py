@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
@@ -24,7 +25,7 @@ from runstate.llm.usage import Demand, Usage
 
 if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot
-    from genai_prices.types import ModelInfo, Provider
+    from genai_prices.types import ModelInfo, ModelPrice, Provider, TieredPrices
 
 _OPTIONS = ("inference_geo", "service_tier", "speed")
 _FIELDS = ("input", "output", "cache_read", "cache_write", "cache_write_1h", "cache_write_12h")
@@ -32,6 +33,7 @@ _EXAMPLE = '{"input": "0.15", "output": "0.60"}'
 _OPTION = re.compile(f" (?=(?:{'|'.join(_OPTIONS)})=)")
 _INSTALL = "install genai-prices (the `llm` extra)"
 _FEES = {"web_searches": "web_searches_kcount", "storage_searches": "storage_searches_kcount"}
+_PLAIN_COUNTS = {"input_tokens", "output_tokens", "cache_read_tokens", "cache_write_tokens"}
 _REPORTS_COST = ("openrouter", "x-ai")
 _REPORTS_COST_URL = re.compile(r"https://((api\.)?openrouter\.ai|api\.x\.ai)/")
 # genai-prices has no rate for these writes. Others list 2.5 times the input price, or 2 for some models.
@@ -79,6 +81,11 @@ class _Listing:
     provider: Provider
     model: ModelInfo
     inferred: bool
+
+    @property
+    def has_variants(self) -> bool:
+        """genai-prices ignores the variants of a model that it found under another provider."""
+        return bool(self.model.price_variants) and any(self.model is each for each in self.provider.models)
 
 
 class Prices:
@@ -382,11 +389,14 @@ def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
     counts = {"input_tokens": 0, "output_tokens": 0, **usage.counts()}
     if written_12h := counts.pop("cache_write_12h_tokens", 0):  # these count as plain input, and get a surcharge
         counts["cache_write_tokens"] -= written_12h
-    found = model.calc_price(genai_prices.Usage(**counts), provider, price_context=usage.variant)
-    unpriced = [name for name, rate in _FEES.items() if name in counts and getattr(found.model_price, rate) is None]
+    rates = _current_rates(listing, usage)
+    if counts.keys() <= _PLAIN_COUNTS and usage.cache_read_tokens + usage.cache_write_tokens <= usage.input_tokens:
+        total = _plain_cost(rates, counts)
+    else:
+        total = model.calc_price(genai_prices.Usage(**counts), provider, price_context=usage.variant).total_price
+    unpriced = [name for name, rate in _FEES.items() if name in counts and getattr(rates, rate) is None]
     if options := _options_of(usage.variant):
-        # genai-prices ignores the variants of a model that it found under another provider.
-        variants = (model.price_variants or ()) if any(model is each for each in provider.models) else ()
+        variants = (model.price_variants or ()) if listing.has_variants else ()
         lacking = {
             name: value
             for name, value in usage.variant.items()
@@ -396,7 +406,6 @@ def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
             unpriced.append(options)
     surcharges = _surcharges(url or "", provider.id, model.id, audio="input_audio_tokens" in counts)
     unpriced += surcharges or ([_host_of(url)] if listing.inferred else [])
-    total = found.total_price
     if written_12h:
         total += (_CACHE_12H_FACTOR - 1) * _input_rate(listing, usage) * written_12h / 1_000_000
         unpriced.append("cache_write_12h")
@@ -405,14 +414,39 @@ def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
 
 def _input_rate(listing: _Listing, usage: Usage) -> Decimal:
     """Return the list's price of a million input tokens, in a call with this input and these options."""
-    import genai_prices
+    return _tier_of(_current_rates(listing, usage).input_mtok or Decimal(0), usage.input_tokens)
 
-    found = listing.model.calc_price(genai_prices.Usage(), listing.provider, price_context=usage.variant)
-    rate = found.model_price.input_mtok or Decimal(0)
+
+def _current_rates(listing: _Listing, usage: Usage) -> ModelPrice:
+    """Return the list's rates for a call with these options. Some depend on the date or the time of day."""
+    return listing.model.get_prices(datetime.now(UTC), usage.variant if listing.has_variants else None)
+
+
+def _tier_of(rate: Decimal | TieredPrices, input_tokens: int) -> Decimal:
     if isinstance(rate, Decimal):
         return rate
-    reached = [tier for tier in rate.tiers if usage.input_tokens > tier.start]
+    reached = [tier for tier in rate.tiers if input_tokens > tier.start]
     return max(reached, key=lambda tier: tier.start).price if reached else rate.base
+
+
+def _plain_cost(rates: ModelPrice, counts: Mapping[str, int]) -> Decimal:
+    """Multiply counts by cached prices, because genai-prices validates a model's rates in every calculation."""
+    tier = ((name, _tier_of(rate, counts["input_tokens"])) for name, rate in vars(rates).items() if rate is not None)
+    fee, each = _unit_prices(tuple(tier))
+    return fee + sum(count * each[name] for name, count in counts.items())
+
+
+@lru_cache(maxsize=1024)
+def _unit_prices(rates: tuple[tuple[str, Decimal], ...]) -> tuple[Decimal, dict[str, Decimal]]:
+    """Return the fee for a request, and what one more of each of `_PLAIN_COUNTS` adds to its price."""
+    from genai_prices import types
+
+    def cost(**counts: int) -> Decimal:
+        return types.ModelPrice(**dict(rates)).calc_price(types.Usage(**counts))["total_price"]
+
+    base = {"input_tokens": 1, "output_tokens": 0}  # cached tokens are a part of the input
+    each = {name: cost(**{**base, name: base.get(name, 0) + 1}) - cost(**base) for name in _PLAIN_COUNTS}
+    return cost(input_tokens=0, output_tokens=0), each
 
 
 # ------------------------------------------------------------------ guesses

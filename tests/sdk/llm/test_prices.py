@@ -1,11 +1,15 @@
 """Prices are exact, reservations are upper bounds, and bad options are rejected before any request."""
 
 import json
+import random
 import re
 import subprocess
 import sys
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
+import genai_prices
 import pytest
 
 from runstate import ConfigError
@@ -15,6 +19,7 @@ from runstate.llm.accounts.limits import Limits
 from runstate.llm.prices import Prices, remedy_for
 from runstate.llm.usage import Demand, Usage
 from tests.sdk.support.fixtures import cases
+from tests.tiers import seeds
 
 
 def demand(model, **fields):
@@ -42,6 +47,31 @@ def test_the_model_and_tier_of_the_response_are_billed():
     assert cost(demand("gpt-4o"), replace(million, variant={"service_tier": "priority"})) == "0.25"
     assert cost(demand("gpt-4o"), replace(million, model="internal-name")) == "2.5"
     assert cost(demand("gpt-4o-mini"), million, {"gpt-4o-mini": {"input": "0.1", "output": 1}}) == "0.1"
+
+
+@seeds(range(20), fast=1)
+def test_cached_prices_equal_those_of_the_library(seed, monkeypatch):
+    """The seeds share out all listed models. Each is priced for several tiers, options and times."""
+    rng = random.Random(seed)
+    providers = prices._bundled().providers
+    for owner, model in [(each, model) for each in providers for model in each.models][seed::20]:
+        for variant in [{}, {"service_tier": "default"}, *(each.when for each in model.price_variants or ())] * 2:
+            provider = rng.choice([owner, owner, providers[0]])
+            now = datetime(2025, 1, 1, tzinfo=UTC) + timedelta(days=rng.uniform(0, 1_000))
+            monkeypatch.setattr(prices, "datetime", SimpleNamespace(now=lambda _, now=now: now))
+            inputs = rng.choice([0, rng.randrange(5_000), 200_000, 200_001, rng.randrange(2_000_000)])
+            read = rng.choice([0, inputs, rng.randint(0, inputs)])
+            counts = {
+                "input_tokens": inputs,
+                "output_tokens": rng.choice([0, rng.randrange(50_000)]),
+                "cache_read_tokens": read,
+                "cache_write_tokens": rng.choice([0, rng.randint(0, inputs - read)]),
+            }
+            usage = genai_prices.Usage(**counts)
+            expected = model.calc_price(usage, provider, genai_request_timestamp=now, price_context=variant)
+            listing = prices._Listing(provider, model, inferred=False)
+            priced = prices._bundled_cost(listing, None, Usage(**counts, variant=variant))
+            assert priced.amount == money.parse(expected.total_price, "price"), (model.id, counts, variant, now)
 
 
 @pytest.mark.parametrize(("names", "model", "entry"), cases("llm", "entries"))
