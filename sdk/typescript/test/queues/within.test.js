@@ -19,10 +19,10 @@ async function areFound(queue, { id }, runs) {
   return found;
 }
 
-/** Calls any method with a text for each required argument, and starts to consume what it returns. */
+/** Calls any method with a value for each required argument, and starts to consume what it returns. */
 async function call(job, method) {
   const required = method === 'cancel' ? 0 : job[method].length;
-  const returned = job[method](...Array(required).fill('text'));
+  const returned = job[method](...Array(required).fill(method === 'fork' ? { fromStep: 1 } : 'text'));
   await (returned.next?.() ?? returned);
 }
 
