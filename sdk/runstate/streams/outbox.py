@@ -33,6 +33,7 @@ FIELD_CHARACTERS = 100  # what a write or a piece adds to its strings
 BATCH_SECONDS = 0.1
 BATCH_SECONDS_MAX = 3.2  # after failures
 JSON_KINDS = ("tool", "tool-result")  # whose text is short and stays in one piece, so that a reader can decode it
+DETAIL_KINDS = ("reasoning", *JSON_KINDS)  # which the cluster drops before it drops text
 
 Write = Mapping[str, Any]  # as the HTTP API takes it
 
@@ -71,6 +72,7 @@ class Outbox:
         self._numbered: deque[dict[str, Any]] = deque()
         self._first = 1  # the number of the first of those
         self._characters = 0
+        self._detail_characters = 0
         self._must_open = False
         self._is_scheduled = False
 
@@ -90,7 +92,12 @@ class Outbox:
         with self._lock:
             if self._characters > STREAM_CHARACTERS_MAX:
                 return
-            self._characters += len(text)
+            if part.kind not in DETAIL_KINDS:
+                self._characters += len(text)
+            elif self._detail_characters <= STREAM_CHARACTERS_MAX or reset:
+                self._detail_characters += len(text)
+            else:
+                return
             draft = self._latest.get(part)
             if reset or draft is None:
                 draft = _Draft(part, reset)

@@ -26,6 +26,7 @@ const FIELD_CHARACTERS = 100; // what a write or a piece adds to its strings
 const BATCH_MS = 100;
 const BATCH_MS_MAX = 3200; // after failures
 const JSON_KINDS = ['tool', 'tool-result']; // whose text is short and stays in one piece, so that a reader can decode it
+const DETAIL_KINDS = ['reasoning', ...JSON_KINDS]; // which the cluster drops before it drops text
 
 type Piece = Wire<'NewPiece'> & { text: string };
 type Outcome = Wire<'StreamsAppended'>['outcomes'][number];
@@ -66,6 +67,7 @@ export class Outbox {
   /** The number of the first of those. */
   #first = 1;
   #characters = 0;
+  #detailCharacters = 0;
   #mustOpen = false;
 
   constructor(
@@ -88,7 +90,9 @@ export class Outbox {
   /** Adds well-formed text to a part. Beyond the stream's limit it is dropped, because the cluster then adds its marker. */
   add(part: PartId, text: string, { reset = false, end = false } = {}): void {
     if (this.#characters > STREAM_CHARACTERS_MAX) return;
-    this.#characters += text.length;
+    if (!DETAIL_KINDS.includes(part.kind)) this.#characters += text.length;
+    else if (this.#detailCharacters <= STREAM_CHARACTERS_MAX || reset) this.#detailCharacters += text.length;
+    else return;
     let draft = this.#latest.get(part.key);
     if (reset || draft === undefined) {
       draft = { part, reset, end, text: '' };

@@ -5,6 +5,7 @@ Invariants:
 - A stream only grows, so a cursor stays valid for as long as the stream exists.
 - A stream that lacks a piece has the marker, and has it once.
 - Each `Share` has no gaps: once one of its pieces is refused, so are the later ones. Only questions are exempt.
+- From level 9, reasoning and tools stop at three quarters of their share, so that they cannot crowd out the answer.
 - Each chunk lists the parts of its own lines, so a read needs no earlier chunk.
 """
 
@@ -25,6 +26,8 @@ from runstate_statemachine.store.tables import Breakdown, Due, Ordered, Table, o
 Kind: TypeAlias = Literal["model", "text", "question", "incomplete", "reasoning", "tool", "tool-result"]
 Share: TypeAlias = Literal["own", "copies", "questions"]  # the pieces that have one limit
 Line: TypeAlias = tuple[int, int, int, str]  # the number of its append, its index in `parts`, its flags, its text
+
+DETAIL_KINDS = ("reasoning", "tool", "tool-result")
 
 RESET = 1  # the flags of a line
 END = 2
@@ -141,6 +144,8 @@ def append(context: Context, stream: Stream, pieces: Sequence[Piece]) -> Stream:
 
     The caller stores the head that this returns.
     """
+    if pieces and context.feature_level >= 9:
+        stream, pieces = _drop_late_details(context, stream, pieces)
     if stream.is_incomplete and pieces and pieces[0].part.kind == "incomplete":
         pieces = pieces[1:]
     if not pieces:
@@ -164,6 +169,20 @@ def append(context: Context, stream: Stream, pieces: Sequence[Piece]) -> Stream:
     return replace(stream, tail=next_tail, earlier_bytes=stream.earlier_bytes + tail.size)
 
 
+def _drop_late_details(context: Context, stream: Stream, pieces: Sequence[Piece]) -> tuple[Stream, Sequence[Piece]]:
+    """Keep the last quarter of a share for text. A reset still counts, or readers would keep a discarded call."""
+    details = [piece for piece in pieces if piece.part.kind in DETAIL_KINDS]
+    if not details or _free_bytes(stream, _share_of(stream, details[0].part)) > BYTES_MAX // 4:
+        return stream, pieces
+    kept = [
+        replace(piece, text="") if piece.part.kind in DETAIL_KINDS else piece
+        for piece in pieces
+        if piece.reset or piece.part.kind not in DETAIL_KINDS
+    ]
+    has_lost_text = any(piece.text for piece in details)
+    return _marked(context, stream, details[0].part) if has_lost_text else stream, kept
+
+
 def _share_of(stream: Stream, part: Part) -> Share:
     if part.kind == "question":
         return "questions"
@@ -177,9 +196,14 @@ def _free_bytes(stream: Stream, share: Share) -> int:
     return (BYTES_MAX if share == "copies" else BYTES_WITH_QUESTIONS_MAX) - used
 
 
+def _marked(context: Context, stream: Stream, part: Part) -> Stream:
+    if stream.is_incomplete:
+        return stream
+    return replace(stream, tail=_extended(context, stream.tail, [marker(part)]), is_incomplete=True)
+
+
 def _refuse(context: Context, stream: Stream, share: Share, part: Part) -> Stream:
-    if not stream.is_incomplete:
-        stream = replace(stream, tail=_extended(context, stream.tail, [marker(part)]), is_incomplete=True)
+    stream = _marked(context, stream, part)
     if share == "own":
         return replace(stream, is_full=True)
     return replace(stream, refuses_copies=True) if share == "copies" else stream

@@ -67,6 +67,24 @@ def test_copies_stop_at_the_limit_and_leave_room_for_the_leads_own_text(jobs, sm
     assert jobs.texts(lead) == ["x" * 10_000, "x" * 10_000, MARKER, "y" * 24_000]
 
 
+@pytest.mark.parametrize("kind", ["reasoning", "tool", "tool-result"])
+def test_reasoning_and_tools_leave_room_for_the_answer_and_can_still_be_reset(jobs, small, kind):
+    lead = jobs.start("lead")
+    member = jobs.start("member", parent_id=lead)
+    for number in range(5):
+        assert jobs.write(member, {"key": f"a.{number}", "kind": kind, "text": str(number) * 10_000}) == "written"
+    jobs.write(member, {"key": "a.0", "kind": kind, "text": "new", "reset": True}, "The answer")
+    for task in (lead, member):
+        assert jobs.texts(task, include=["reasoning", "tools"]) == ["1" * 10_000, MARKER, "The answer"]
+
+
+def test_level_8_lets_tools_fill_a_stream(small):
+    jobs = Writers(feature_level=8)
+    task = jobs.start("lead")
+    outcomes = [jobs.write(task, {"key": "a.1", "kind": "tool", "text": "x" * 10_000}) for _ in range(3)]
+    assert outcomes == ["written", "written", "full"]
+
+
 def test_questions_open_and_close_in_full_streams(jobs, small):
     lead = jobs.start("lead")
     member = jobs.start("member", parent_id=lead)
