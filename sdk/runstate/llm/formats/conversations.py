@@ -25,6 +25,7 @@ _CALLS = ("function_call", "custom_tool_call", "tool_use", "server_tool_use", "m
 _REASONING = ("reasoning", "thinking", "redacted_thinking", "thought")
 _RESULT_ENDINGS = ("tool_result", "function_result", "_call_output", "tool_search_output")
 _CACHE_MARKERS = ("cache_control", "prompt_cache_breakpoint")
+_SHALLOW_BRACKETS = 200  # so few cannot nest too deeply for a hash
 
 
 def conversation(
@@ -78,7 +79,8 @@ def call_part(name: Any, arguments: Any) -> list[Json]:
     if isinstance(arguments, str):
         with suppress(ValueError, RecursionError, ConfigError):
             parts: list[Json] = [{"tool": name, "arguments": _DECODER.decode(arguments)}]
-            canonical_json({"messages": [{"content": parts}]})
+            if arguments.count("[") + arguments.count("{") > _SHALLOW_BRACKETS:
+                canonical_json({"messages": [{"content": parts}]})
             return parts
     return [{"tool": name, "arguments": arguments}]
 
