@@ -173,6 +173,7 @@ class _Messages:
             yield from self._add_call(part)
         elif part.kind == "tool-result":
             result = {"toolCallId": self._call_id(part, text), "role": "tool", "content": json.loads(text)["result"]}
+            result |= _metadata(text)
             self._put({"id": part.id, **result})
             yield {"type": "TOOL_CALL_RESULT", "messageId": part.id, **result}
         else:
@@ -223,12 +224,14 @@ class _Messages:
         function = {"name": part.first["name"], "arguments": json.loads(part.text)["arguments"]}
         parent_id = part.id.rpartition(".")[0]
         parent = self._own.get(parent_id) or self._put({"id": parent_id, "role": "assistant"})
-        parent["toolCalls"] = [*_calls_of(parent), {"id": id, "type": "function", "function": function}]
+        metadata = _metadata(part.text)
+        parent["toolCalls"] = [*_calls_of(parent), {"id": id, "type": "function", "function": function, **metadata}]
         yield {
             "type": "TOOL_CALL_START",
             "toolCallId": id,
             "toolCallName": function["name"],
             "parentMessageId": parent_id,
+            **metadata,
         }
         yield {"type": "TOOL_CALL_ARGS", "toolCallId": id, "delta": function["arguments"]}
         yield {"type": "TOOL_CALL_END", "toolCallId": id}
@@ -258,6 +261,12 @@ class _Messages:
                 del self._own[message["id"]]
         for message in (each for part in parts for each in self._holding(part)):
             message["content"] = ""  # clients keep the reasoning that a snapshot omits
+
+
+def _metadata(text: str) -> Message:
+    """Return the field that has the marks of a tool call or a result."""
+    marks = {name: value for name, value in json.loads(text).items() if name in ("isError", "shortened")}
+    return {"metadata": {"runstate": marks}} if marks else {}
 
 
 def _calls_of(message: Message) -> list[Message]:

@@ -54,7 +54,7 @@ class AiSdkEncoder(ChatEncoder):
         block = _BLOCKS[part.kind]
         if new and part not in self._open:
             self._open[part] = None
-            yield {"type": f"{block}-start", "id": part.id, **_step_of(part)}
+            yield {"type": f"{block}-start", "id": part.id, **_metadata(_step_of(part))}
         if new:
             yield {"type": f"{block}-delta", "id": part.id, "delta": new}
         if part.has_ended and part in self._open:
@@ -85,12 +85,14 @@ def _must_be_taken_back(part: ChatPart) -> bool:
 
 def _tool_chunk(part: ChatPart) -> Chunk:
     data = json.loads(part.text)
+    marks = {"shortened": True} if data.get("shortened") else {}
     if part.kind == "tool":
         call = {"toolCallId": data["id"], "toolName": part.first["name"], "input": _decoded(data["arguments"])}
-        return {"type": "tool-input-available", **call, **_step_of(part)}
+        return {"type": "tool-input-available", **call, **_metadata(_step_of(part) | marks)}
+    result = {"toolCallId": data["id"], **_metadata(marks)}
     if data.get("isError"):
-        return {"type": "tool-output-error", "toolCallId": data["id"], "errorText": data["result"]}
-    return {"type": "tool-output-available", "toolCallId": data["id"], "output": _decoded(data["result"])}
+        return {"type": "tool-output-error", **result, "errorText": data["result"]}
+    return {"type": "tool-output-available", **result, "output": _decoded(data["result"])}
 
 
 def _decoded(text: str) -> Any:
@@ -103,6 +105,9 @@ def _decoded(text: str) -> Any:
     return value if isinstance(value, (dict, list)) else text
 
 
-def _step_of(part: ChatPart) -> Chunk:
-    step = {field: part.first[field] for field in ("step", "stepId") if field in part.first}
-    return {"providerMetadata": {"runstate": step}} if step else {}
+def _step_of(part: ChatPart) -> dict[str, Any]:
+    return {field: part.first[field] for field in ("step", "stepId") if field in part.first}
+
+
+def _metadata(fields: Chunk) -> Chunk:
+    return {"providerMetadata": {"runstate": fields}} if fields else {}

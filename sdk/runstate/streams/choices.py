@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TypedDict
 
 from runstate._core.work.call_tracking import call_variable
-from runstate.errors import ConfigError
+from runstate.errors import ConfigError, NonRetryableError
 
 UNSTREAMED: ContextVar[bool] = call_variable("runstate_unstreamed", False)  # inside a step with stream=False
 
@@ -42,6 +43,31 @@ class Choice:
 
     def only_named_tools(self) -> Choice:
         return Choice(text=False, tools=self.tools is not True and self.tools)
+
+    def find_misspelling(self, offered: Collection[str]) -> NonRetryableError | None:
+        """Return the error for a name that misspells a tool of a request. Any other name may be another request's."""
+        if isinstance(self.tools, bool):
+            return None
+        for name in sorted(self.tools.difference(offered)):
+            spellings = _spellings(name)
+            for real in offered:
+                if real not in self.tools and _simplified(real) in spellings:
+                    return NonRetryableError(
+                        f"stream: 'tools' has {name!r}, but the model's tool is named {real!r}, so the model call was "
+                        "not sent. Correct the name. If these are two tools, rename one."
+                    )
+        return None
+
+
+def _simplified(name: str) -> str:
+    return re.sub(r"([a-z])\1+", r"\1", re.sub(r"[-_. ]", "", name.lower()))
+
+
+def _spellings(name: str) -> set[str]:
+    """Only a slip counts, because real names can differ in one character, as `get_cart` and `get_chart` do."""
+    pairs = (found.start() for found in re.finditer("(?=[a-zA-Z]{2})", name))
+    swapped = (name[:at] + name[at + 1] + name[at] + name[at + 2 :] for at in pairs)
+    return {_simplified(each) for each in (name, *swapped)}
 
 
 def parse_choice(stream: object) -> Choice | None:

@@ -98,7 +98,7 @@ class JobStream:
 
     def tools(self) -> list[ShownTool]:
         """Return the tool calls that the stream shows, oldest first."""
-        return [tool for call in self._calls.values() for tool in call.tools]
+        return [tool for call in self._calls.values() for tool in call.tools.values()]
 
     def named_part(self, routine: int, name: str, count: int) -> Part:
         """Return the part of the `count`th block with this name in a routine."""

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import io
 import json
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple
 
 from runstate._core.runtime import native
@@ -115,6 +119,11 @@ class ShownTool:
     result: Part
     has_result: bool = False
 
+    @property
+    def response(self) -> str:
+        """The key of the model call that has requested it."""
+        return self.result.id.key.partition(".")[0]
+
     def can_have(self, result: ToolResult) -> bool:
         """A framework may invent an ID for a call without one. A request may also omit the call, and so its name."""
         given = result.call
@@ -135,7 +144,7 @@ class CallParts:
 
     def __init__(self, outbox: Outbox, id: PartId) -> None:
         self.id = id
-        self.tools: list[ShownTool] = []
+        self.tools: dict[str, ShownTool] = {}  # by the keys of their results
         self._outbox = outbox
         self._parts: dict[str, Part] = {}
 
@@ -159,17 +168,16 @@ class CallParts:
             fields = json.loads(text)
             call = StreamedCall(fields.get("providerId", fields["id"]), part.id.name or "", fields["arguments"])
             self._add_shown(part.id, fields["id"], call)
-        for tool in self.tools:
-            if tool.result.id.key == part.id.key:
-                tool.result = part
-                tool.has_result = True
+        elif (tool := self.tools.get(part.id.key)) is not None:
+            tool.result = part
+            tool.has_result = True
 
     def end(self) -> bool:
         """Mark the end of its parts, and return whether any has text."""
         return any([part.end() for part in self._parts.values()])  # noqa: C419 - each must end
 
     def clear(self) -> None:
-        self.tools = []
+        self.tools = {}
         for part in reversed(list(self._parts.values())):  # so that no reader has a result without its call
             part.set("")
 
@@ -179,19 +187,37 @@ class CallParts:
 
     def _add_shown(self, part: PartId, id: str, call: StreamedCall) -> ShownTool:
         result = Part(self._outbox, part._replace(key=part.key + RESULT_SUFFIX, kind="tool-result"))
-        self.tools.append(ShownTool(id, call, self._keep(result)))
-        return self.tools[-1]
+        self.tools[result.id.key] = ShownTool(id, call, self._keep(result))
+        return self.tools[result.id.key]
 
 
-def show_results(tools: Sequence[ShownTool], results: Sequence[ToolResult]) -> None:
-    """Give each result to its call. If the IDs leave a choice, the arguments decide, and then the order."""
-    left = list(reversed(tools))
+def show_results(tools: Sequence[ShownTool], turns: Iterable[Sequence[ToolResult]]) -> None:
+    """Give each result to its call. `turns` has the results after each run of calls, all from the last to the first.
+
+    A program may put each result directly after its call, so the earlier turns count too. But frameworks may shorten
+    old results, which must not change the stream. Those turns therefore serve only the calls that have no result, and
+    those of the responses that the last turn answers.
+    """
+    left = set(tools)
+    by_id = defaultdict[str, list[ShownTool]](list)
+    for tool in reversed(tools):
+        by_id[tool.call.id].append(tool)
     matches: list[tuple[ShownTool, ToolResult]] = []
-    for result in reversed(results):
-        if fitting := [tool for tool in left if tool.can_have(result)]:
-            tool = max(fitting, key=lambda each: (each.call.arguments == result.call.arguments, not each.has_result))
-            left.remove(tool)
-            matches.append((tool, result))
+    for number, turn in enumerate(turns):
+        for result in turn:
+            given = result.call
+            # Without an ID, only its arguments tell an earlier call from one of another conversation.
+            without_id = [tool for tool in by_id[""] if number == 0 or tool.call.arguments == given.arguments]
+            candidates = by_id[short_name(given.id)] + without_id if given.id else without_id
+            if fitting := [tool for tool in candidates if tool in left and tool.can_have(result)]:
+                tool = max(fitting, key=lambda each: (each.call.arguments == given.arguments, not each.has_result))
+                left.remove(tool)
+                matches.append((tool, result))
+        if number == 0:
+            answered = {tool.response for tool, _ in matches}
+            left = {tool for tool in left if not tool.has_result or tool.response in answered}
+        if not left:
+            break
     for tool, result in reversed(matches):
         tool.show(result.text, is_error=result.is_error)
 
@@ -201,7 +227,30 @@ def short_name(name: str) -> str:
 
 
 def _encode(first: dict[str, Any], name: str, value: str, marks: dict[str, Any]) -> str:
-    fields = {**first, name: value[:VALUE_CHARACTERS], **marks}
     if len(value) > VALUE_CHARACTERS:
-        fields["shortened"] = True
-    return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
+        return as_text({**first, name: _shorten(value), **marks, "shortened": True})
+    return as_text({**first, name: value, **marks})
+
+
+def _shorten(text: str) -> str:
+    """Cut a text. A JSON object or array stays one, because a page reads its fields."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(value := json.loads(text), (dict, list)):
+            sizes = range(VALUE_CHARACTERS)
+            size = bisect_right(sizes, VALUE_CHARACTERS, key=lambda each: len(as_text(_pruned(value, each)))) - 1
+            return as_text(_pruned(value, size))
+    return text[:VALUE_CHARACTERS]
+
+
+def _pruned(value: Any, size: int) -> Any:
+    """Cut all strings and objects to a size, and arrays to a tenth of it, so that their first items stay readable."""
+    if isinstance(value, dict):
+        return {name: _pruned(item, size) for name, item in islice(value.items(), size)}
+    if isinstance(value, list):
+        return [_pruned(item, size) for item in value[: (size + 9) // 10]]
+    return value[:size] if isinstance(value, str) else value
+
+
+def as_text(value: Any) -> str:
+    """Return a string itself, and any other value as JSON."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, separators=(",", ":"))

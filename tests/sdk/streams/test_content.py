@@ -73,6 +73,31 @@ def test_large_arguments_and_results_are_shortened_and_marked():
     ]
 
 
+@pytest.mark.parametrize("case", cases("stream_content", "built_in_tools"), ids=lambda case: case["name"])
+def test_built_in_tools(case):
+    request = {"input": [case["call"], case["output"]]}
+    parts = parts_after(EVERYTHING, "responses", [{"output": [case["call"]]}], request)
+    assert [json.loads(text) for _, _, text in parts] == [{"id": "c", "arguments": case["arguments"]}, case["result"]]
+
+
+def test_shortened_json_keeps_its_fields_and_its_first_rows():
+    given = {"content": "x" * 9_000, "path": "report.md", "id": 2**63 - 1}
+    rows = [{"id": number, "city": "Oslo"} for number in range(5_000)]
+    call = {"id": "c1", "function": {"name": "refund", "arguments": json.dumps(given)}}
+    request = {"messages": [{"role": "tool", "tool_call_id": "c1", "content": json.dumps(rows)}]}
+    parts = parts_after(CHOSEN, "chat", [{"choices": [{"message": {"tool_calls": [call]}}]}], request)
+    tool, result = (json.loads(text) for _, _, text in parts)
+    assert json.loads(tool["arguments"]) == {**given, "content": "x" * 7_942}
+    assert json.loads(result["result"]) == rows[:324]
+    assert tool["shortened"] is result["shortened"] is True
+
+
+@pytest.mark.parametrize("case", cases("stream_content", "spellings"), ids=lambda case: case["name"])
+def test_spellings(case):
+    error = parse_choice({"tools": case["chosen"]}).find_misspelling(case["offered"])
+    assert (error is not None) == case["refused"]
+
+
 # ---------------------------------------------------------------------- in a job
 
 
@@ -190,6 +215,44 @@ def test_result_of_a_repeated_tool_replaces_the_earlier_one(client, name):
         job.retry(from_step=2)
         job.result(HANG_SECONDS)
     assert shown(job)[1:] == ['{"id":"refund","result":"result 2"}']
+
+
+def test_result_that_a_framework_has_shortened_since_changes_nothing(client, name):
+    async def program():
+        await chat.reply_with(tool_calls=calls("refund"))
+        await chat.reply_with(after=[("refund", "done")], tool_calls=calls("unanswered", "notify"))
+        messages = [
+            {"role": "assistant", "tool_calls": calls("refund")},
+            {"role": "tool", "tool_call_id": "refund", "content": "[cleared]"},
+            {"role": "assistant", "tool_calls": calls("notify")},
+            {"role": "tool", "tool_call_id": "notify", "content": "sent"},
+        ]
+        async for _ in chat.chunks(URL, {**STREAMED, "messages": messages, "reply": {}}):
+            pass
+
+    chat = Support(client, name)
+    pieces = chat.run(program, stream=EVERYTHING).stream(tools=True)
+    assert [each.data["result"] for each in pieces if each.kind == "tool-result"] == ["done", "sent"]
+
+
+def test_misspelled_tool_fails_its_job_before_the_model_is_called(client, name):
+    chat = Support(client, name)
+    request = {**STREAMED, "tools": [{"type": "function", "function": {"name": "refund"}}]}
+    job = chat.start(lambda: chat.reply_with(request=request), stream={"tools": ["refnud"]})
+    with serving(client), pytest.raises(runstate.RunstateError, match=r"has 'refnud', but .* is named 'refund'"):
+        job.result(HANG_SECONDS)
+    assert (chat.passes, chat.sent) == (1, 0)
+
+
+def test_worker_still_sends_text_after_too_much_reasoning(client, name, monkeypatch):
+    async def program():
+        for _ in range(3):
+            await chat.reply_with(reasoning="x" * 600)
+        await chat.reply_with(content="Done.")
+
+    monkeypatch.setattr("runstate.streams.outbox.STREAM_CHARACTERS_MAX", 1_000)
+    chat = Support(client, name)
+    assert shown(chat.run(program, stream=EVERYTHING)) == ["x" * 600, "x" * 600, "Done."]
 
 
 def test_piece_names_the_innermost_step_and_tells_its_calls_apart(client, name):

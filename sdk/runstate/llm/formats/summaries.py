@@ -6,7 +6,7 @@ out. Each reader takes a whole response or one event of a stream, and accepts an
 
 from __future__ import annotations
 
-import json
+import re
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,7 +15,7 @@ from runstate.durable.history.content import shorten
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
 from runstate.llm.usage import Api
-from runstate.streams.parts import Part, StreamedCall, ToolResult
+from runstate.streams.parts import Part, StreamedCall, ToolResult, as_text
 
 TEXT_CHARACTERS = 4_000
 ARGUMENT_CHARACTERS = 2_000
@@ -31,6 +31,9 @@ _PROGRAM_CALLS = (
     "local_shell_call",
     "apply_patch_call",
 )
+# The fields in which OpenAI's own tools have their arguments, unless that is `action`.
+_BUILT_IN_ARGUMENTS = ("actions", "operation", "code", "queries", "revised_prompt", "file_id", "video_id")
+_PATH_STEP = re.compile(r"\.([^.\[]+)|\['(.*?)'\]|\[(\d{1,9})\]")  # of a JSONPath
 _SEPARATOR = "\n\n"
 
 
@@ -43,6 +46,7 @@ class _ToolCall:
     id: str
     type: str = "function_call"
     choice: int = 0
+    has_failed: bool = False
     pieces: list[str] = field(default_factory=list)
 
 
@@ -89,10 +93,12 @@ class Summary:
     def has_text(self) -> bool:
         return bool(self._texts)
 
-    def tool_calls(self) -> list[tuple[StreamedCall, bool]]:
-        """Return the calls of the first choice, each with whether the provider has run it."""
-        calls = (call for call in self._calls if call.choice == 0)
-        return [(StreamedCall(call.id, call.name, _arguments(call)), call.type not in _PROGRAM_CALLS) for call in calls]
+    def tool_calls(self) -> Iterator[tuple[StreamedCall, ToolResult | None]]:
+        """Yield the calls of the first choice. One that the provider has run comes with an empty result."""
+        for call in self._calls:
+            if call.choice == 0:
+                shown = StreamedCall(call.id, call.name, _arguments(call))
+                yield shown, None if call.type in _PROGRAM_CALLS else ToolResult(shown, "", call.has_failed)
 
     def clear(self) -> None:
         self._texts: dict[int, list[str]] = {}  # by choice
@@ -123,14 +129,28 @@ class Summary:
         elif call and isinstance(arguments, dict):
             call.arguments = arguments
 
+    def add_argument(self, position: Hashable, piece: Json) -> None:
+        """Add one of Gemini's `partialArgs`, which is a value or the next piece of a string."""
+        call = self._latest.get(position)
+        steps = _PATH_STEP.findall(text_at(piece, "jsonPath"))
+        if call and len(steps) < 100:
+            path = [int(index) if index else name or quoted for name, quoted, index in steps]
+            value = piece.get("stringValue", piece.get("numberValue", piece.get("boolValue")))
+            call.arguments = _with_value(call.arguments, path, value)
+
+
+def _with_value(old: Any, path: list[str | int], value: Any) -> Any:
+    if not path:
+        return old + value if isinstance(old, str) and isinstance(value, str) else value
+    step, *rest = path
+    if isinstance(step, str):
+        return object_at(old) | {step: _with_value(at(old, step), rest, value)}
+    items = listed(old)
+    return [*items[:step], _with_value(items[step] if step < len(items) else None, rest, value), *items[step + 1 :]]
+
 
 def _arguments(call: _ToolCall) -> str:
-    return _as_text("".join(call.pieces) or call.arguments or {})
-
-
-def _as_text(value: Any) -> str:
-    """Return a string itself, and any other value as JSON."""
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return as_text("".join(call.pieces) or call.arguments or {})
 
 
 def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
@@ -143,9 +163,19 @@ def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
         elif kind == "text":
             summary.add_text(block.get("text"))
         elif kind.endswith(("tool_use", "_call")):
-            arguments = block.get("arguments") or block.get("input") or block.get("action")
-            call_id = text_at(block, "call_id") or text_at(block, "id")
-            summary.add_call(position, _ToolCall(text_at(block, "name") or kind, arguments, call_id, kind))
+            summary.add_call(position, _call_in(block, kind))
+
+
+def _call_in(block: Json, kind: str) -> _ToolCall:
+    built_in = {name: block[name] for name in _BUILT_IN_ARGUMENTS if block.get(name)}
+    arguments = block.get("arguments") or block.get("input") or built_in or block.get("action")
+    call = _ToolCall(text_at(block, "name") or kind, arguments, text_at(block, "call_id") or text_at(block, "id"), kind)
+    call.has_failed = block.get("status") == "failed" or bool(block.get("error"))
+    if block.get("execution") == "client":
+        call.type = "function_call"
+    elif at(block, "environment", "type") == "container_reference":
+        call.type = "container_call"
+    return call
 
 
 def _read_chat(summary: Summary, event: Json) -> None:
@@ -201,9 +231,10 @@ def _read_gemini(summary: Summary, event: Json) -> None:
             if not part.get("thought"):
                 summary.add_text(part.get("text"), number)
             if call := object_at(part, "functionCall"):
-                summary.add_call(
-                    0, _ToolCall(text_at(call, "name"), call.get("args"), text_at(call, "id"), choice=number)
-                )
+                begun = _ToolCall(text_at(call, "name"), call.get("args"), text_at(call, "id"), choice=number)
+                summary.add_call(number, begun)
+                for piece in objects_at(call, "partialArgs"):
+                    summary.add_argument(number, piece)
 
 
 def _read_interactions(summary: Summary, event: Json) -> None:
@@ -323,18 +354,20 @@ _REASONING_READERS: dict[Api, Callable[[Json], Iterator[tuple[str, bool]]]] = {
 _Item = StreamedCall | ToolResult
 
 
-def latest_results(body: Json) -> list[ToolResult]:
-    """Return the results after the last call. Frameworks may shorten earlier ones, which must not change the stream."""
+def results_backwards(body: Json) -> Iterator[list[ToolResult]]:
+    """Yield the results that follow each run of calls in a request, all from the last to the first."""
     results: list[ToolResult] = []
     calls: list[StreamedCall] = []
     for item in _items_backwards(body):
         if isinstance(item, StreamedCall):
             calls.append(item)
         elif calls:
-            break
+            yield [_with_call(result, calls) for result in results]
+            results = [item]
+            calls = []
         else:
             results.append(item)
-    return [_with_call(result, calls) for result in results][::-1]
+    yield [_with_call(result, calls) for result in results]
 
 
 def _with_call(result: ToolResult, calls: list[StreamedCall]) -> ToolResult:
@@ -365,7 +398,13 @@ def _items_of(block: Json) -> Iterator[_Item]:
     elif kind == "tool_result":
         yield _result(text_at(block, "tool_use_id"), "", block.get("content"), is_error=block.get("is_error") is True)
     elif kind.endswith("_call_output"):
-        yield _result(text_at(block, "call_id"), "", block.get("output"))
+        output = None if at(block, "output", "type") == "computer_screenshot" else block.get("output")
+        outcomes = filter(None, (object_at(command, "outcome") for command in objects_at(block, "output")))
+        is_error = block.get("status") == "failed" or any(outcome.get("exit_code") != 0 for outcome in outcomes)
+        call_id = text_at(block, "call_id") or text_at(block, "id")  # a local shell has only the latter
+        yield _result(call_id, "", output, is_error=is_error)
+    elif kind == "tool_search_output":
+        yield _result(text_at(block, "call_id"), "", as_text(objects_at(block, "tools")))
     elif kind == "function_result":
         is_error = block.get("is_error") is True
         yield _result(text_at(block, "call_id"), text_at(block, "name"), block.get("result"), is_error=is_error)
@@ -384,11 +423,16 @@ def _items_of(block: Json) -> Iterator[_Item]:
 
 def _call(id: str, call: Json, kind: str = "") -> StreamedCall:
     arguments = call.get("arguments") or call.get("input") or call.get("args") or {}
-    return StreamedCall(id, text_at(call, "name") or kind, _as_text(arguments))
+    return StreamedCall(id, text_at(call, "name") or kind, as_text(arguments))
 
 
 def _result(id: str, name: str, content: Any, *, is_error: bool = False) -> ToolResult:
     if isinstance(content, list):
-        texts = (_as_text(at(block, "json")) if at(block, "json") else text_at(block, "text") for block in content)
-        content = "\n".join(filter(None, texts))
-    return ToolResult(StreamedCall(id, name, ""), "" if content is None else _as_text(content), is_error)
+        content = "\n".join(filter(None, map(_text_of, content)))
+    return ToolResult(StreamedCall(id, name, ""), "" if content is None else as_text(content), is_error)
+
+
+def _text_of(block: Any) -> str:
+    if at(block, "json"):
+        return as_text(at(block, "json"))
+    return text_at(block, "text") or text_at(block, "stdout") + text_at(block, "stderr")

@@ -208,7 +208,7 @@ class Messages {
       yield* this.#addCall(part);
     } else if (part.kind === 'tool-result') {
       const { result: content } = JSON.parse(text) as { result: string };
-      const result = { toolCallId: this.#callId(part, text), role: 'tool', content };
+      const result = { toolCallId: this.#callId(part, text), role: 'tool', content, ...metadataOf(text) };
       this.#put({ id: part.id, ...result });
       yield { type: 'TOOL_CALL_RESULT', messageId: part.id, ...result };
     } else {
@@ -265,8 +265,15 @@ class Messages {
     const called = { name: part.first.name, arguments: (JSON.parse(part.text) as { arguments: string }).arguments };
     const parentId = part.id.slice(0, part.id.lastIndexOf('.'));
     const parent = this.#own.get(parentId) ?? this.#put({ id: parentId, role: 'assistant' });
-    parent.toolCalls = [...(parent.toolCalls ?? []), { id, type: 'function', function: called }];
-    yield { type: 'TOOL_CALL_START', toolCallId: id, toolCallName: called.name, parentMessageId: parentId };
+    const metadata = metadataOf(part.text);
+    parent.toolCalls = [...(parent.toolCalls ?? []), { id, type: 'function', function: called, ...metadata }];
+    yield {
+      type: 'TOOL_CALL_START',
+      toolCallId: id,
+      toolCallName: called.name,
+      parentMessageId: parentId,
+      ...metadata,
+    };
     yield { type: 'TOOL_CALL_ARGS', toolCallId: id, delta: called.arguments };
     yield { type: 'TOOL_CALL_END', toolCallId: id };
   }
@@ -301,6 +308,12 @@ class Messages {
     // Clients keep the reasoning that a snapshot omits.
     for (const message of parts.flatMap((part) => this.#holding(part))) message.content = '';
   }
+}
+
+/** Returns the field that has the marks of a tool call or a result. */
+function metadataOf(text: string): { metadata?: Chunk } {
+  const { isError, shortened } = JSON.parse(text) as { isError?: true; shortened?: true };
+  return isError || shortened ? { metadata: { runstate: { isError, shortened } } } : {};
 }
 
 function callIdsOf(messages: readonly Message[]): string[] {

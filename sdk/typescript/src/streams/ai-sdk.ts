@@ -49,7 +49,7 @@ export class AiSdkEncoder extends ChatEncoder {
     const block = BLOCKS[part.kind];
     if (added && !this.#open.has(part)) {
       this.#open.add(part);
-      yield { type: `${block}-start`, id: part.id, ...stepOf(part) };
+      yield { type: `${block}-start`, id: part.id, ...metadata(stepOf(part)) };
     }
     if (added) yield { type: `${block}-delta`, id: part.id, delta: added };
     if (part.hasEnded && this.#open.delete(part)) yield { type: `${block}-end`, id: part.id };
@@ -78,7 +78,14 @@ function mustBeTakenBack({ isNative, isWithdrawn, kind, text }: ChatPart): boole
 }
 
 function toolChunk(part: ChatPart): Chunk {
-  const data = JSON.parse(part.text) as { id: string; arguments: string; result: string; isError?: true };
+  const data = JSON.parse(part.text) as {
+    id: string;
+    arguments: string;
+    result: string;
+    isError?: true;
+    shortened?: true;
+  };
+  const marks = data.shortened ? { shortened: true } : {};
   const toolCallId = data.id;
   if (part.kind === 'tool') {
     return {
@@ -86,11 +93,12 @@ function toolChunk(part: ChatPart): Chunk {
       toolCallId,
       toolName: part.first.name,
       input: decoded(data.arguments),
-      ...stepOf(part),
+      ...metadata({ ...stepOf(part), ...marks }),
     };
   }
-  if (data.isError) return { type: 'tool-output-error', toolCallId, errorText: data.result };
-  return { type: 'tool-output-available', toolCallId, output: decoded(data.result) };
+  const result = { toolCallId, ...metadata(marks) };
+  if (data.isError) return { type: 'tool-output-error', ...result, errorText: data.result };
+  return { type: 'tool-output-available', ...result, output: decoded(data.result) };
 }
 
 /** Returns the object or array that a text encodes, or else the text. */
@@ -105,5 +113,9 @@ function decoded(text: string): unknown {
 }
 
 function stepOf({ first: { step, stepId } }: ChatPart): Chunk {
-  return step === undefined ? {} : { providerMetadata: { runstate: { step, stepId } } };
+  return step === undefined ? {} : { step, stepId };
+}
+
+function metadata(runstate: Chunk): Chunk {
+  return Object.keys(runstate).length > 0 ? { providerMetadata: { runstate } } : {};
 }

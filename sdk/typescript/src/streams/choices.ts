@@ -3,7 +3,7 @@
 import { checkFlag, checkOptions, show } from '../config/arguments.js';
 import { callStorage } from '../core/runtime/call-state.js';
 import { isPlainObject } from '../core/runtime/json.js';
-import { ConfigError } from '../errors.js';
+import { ConfigError, NonRetryableError } from '../errors.js';
 
 /** Set inside a step with `stream: false`. */
 export const unstreamed = callStorage<true>();
@@ -50,6 +50,33 @@ export function showsTool({ tools }: Choice, name: string): boolean {
 
 export function onlyNamedTools({ tools }: Choice): Choice {
   return { text: false, reasoning: false, tools: tools !== true && tools };
+}
+
+/** Returns the error for a name that misspells a tool of a request. Any other name may be another request's. */
+export function findMisspelling({ tools }: Choice, offered: readonly string[]): NonRetryableError | undefined {
+  if (typeof tools === 'boolean') return undefined;
+  for (const name of tools.difference(new Set(offered))) {
+    const spellings = spellingsOf(name);
+    const real = offered.find((each) => !tools.has(each) && spellings.includes(simplified(each)));
+    if (real === undefined) continue;
+    return new NonRetryableError(
+      `stream.tools: has '${name}', but the model's tool is named '${real}', so the model call was not sent. ` +
+        'Correct the name. If these are two tools, rename one.',
+    );
+  }
+  return undefined;
+}
+
+function simplified(name: string): string {
+  const joined = name.toLowerCase().replace(/[-_. ]/g, '');
+  return joined.replace(/([a-z])\1+/g, '$1');
+}
+
+/** Only a slip counts, because real names can differ in one character, as `get_cart` and `get_chart` do. */
+function spellingsOf(name: string): string[] {
+  const pairs = [...name.matchAll(/(?=[a-z]{2})/gi)].map(({ index }) => index);
+  const swapped = pairs.map((at) => `${name.slice(0, at)}${name[at + 1]}${name[at]}${name.slice(at + 2)}`);
+  return [name, ...swapped].map(simplified);
 }
 
 function parseTools(tools: unknown): Choice['tools'] {

@@ -97,7 +97,7 @@ export class JobStream {
 
   /** Returns the tool calls that the stream shows, oldest first. */
   tools(): ShownTool[] {
-    return [...this.#calls.values()].flatMap(({ tools }) => tools);
+    return [...this.#calls.values()].flatMap(({ tools }) => [...tools.values()]);
   }
 
   /** Returns the part of the `count`th block with this name in a routine. */

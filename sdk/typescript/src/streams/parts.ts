@@ -1,5 +1,6 @@
 /** Writes the parts of a job's stream: a single one, and all those of a model call. */
 
+import { isPlainObject, parse, toJson } from '../core/runtime/json.js';
 import { endsInsidePair, type Outbox, type PartId, STREAM_CHARACTERS_MAX } from './outbox.js';
 
 const VALUE_CHARACTERS = 8000; // of arguments or a result. Even with escapes, their piece fits into one write.
@@ -104,6 +105,11 @@ export class ShownTool {
     public result: Part,
   ) {}
 
+  /** The key of the model call that has requested it. */
+  get response(): string {
+    return this.result.id.key.split('.', 1)[0]!;
+  }
+
   /** A framework may invent an ID for a call without one. A request may also omit the call, and so its name. */
   canHave({ call: { id, name } }: ToolResult): boolean {
     if (name === '') return id !== '' && shortName(id) === this.call.id;
@@ -122,7 +128,8 @@ export class ShownTool {
  * `id` is that of the call's text. The keys of its other parts begin with that key and a dot.
  */
 export class CallParts {
-  tools: ShownTool[] = [];
+  /** By the keys of their results. */
+  readonly tools = new Map<string, ShownTool>();
   readonly #outbox: Outbox;
   readonly #parts = new Map<string, Part>();
 
@@ -156,7 +163,7 @@ export class CallParts {
       const call = { id: fields.providerId ?? fields.id, name: part.id.name ?? '', arguments: fields.arguments };
       this.#addShown(part.id, fields.id, call);
     }
-    const tool = this.tools.find(({ result }) => result.id.key === part.id.key);
+    const tool = this.tools.get(part.id.key);
     if (tool !== undefined) {
       tool.result = part;
       tool.hasResult = true;
@@ -169,7 +176,7 @@ export class CallParts {
   }
 
   clear(): void {
-    this.tools = [];
+    this.tools.clear();
     // In reverse, so that no reader has a result without its call.
     for (const part of [...this.#parts.values()].reverse()) part.set('');
   }
@@ -182,24 +189,45 @@ export class CallParts {
   #addShown(part: PartId, id: string, call: StreamedCall): ShownTool {
     const result = new Part(this.#outbox, { ...part, key: part.key + RESULT_SUFFIX, kind: 'tool-result' });
     const tool = new ShownTool(id, call, this.#keep(result));
-    this.tools.push(tool);
+    this.tools.set(result.id.key, tool);
     return tool;
   }
 }
 
-/** Gives each result to its call. If the IDs leave a choice, the arguments decide, and then the order. */
-export function showResults(tools: readonly ShownTool[], results: readonly ToolResult[]): void {
-  const left = new Set([...tools].reverse());
+/**
+ * Gives each result to its call. `turns` has the results after each run of calls, all from the last to the first.
+ *
+ * A program may put each result directly after its call, so the earlier turns count too. But frameworks may shorten old
+ * results, which must not change the stream. Those turns therefore serve only the calls that have no result, and those of
+ * the responses that the last turn answers.
+ */
+export function showResults(tools: readonly ShownTool[], turns: Iterable<readonly ToolResult[]>): void {
+  const left = new Set(tools);
+  const byId = Map.groupBy(tools.toReversed(), ({ call }) => call.id);
   const matches: [ShownTool, ToolResult][] = [];
-  for (const result of [...results].reverse()) {
-    const rank = (tool: ShownTool): number =>
-      2 * Number(tool.call.arguments === result.call.arguments) + Number(!tool.hasResult);
-    const [tool] = [...left].filter((each) => each.canHave(result)).sort((a, b) => rank(b) - rank(a));
-    if (tool === undefined) continue;
-    left.delete(tool);
-    matches.unshift([tool, result]);
+  let isLast = true;
+  for (const turn of turns) {
+    for (const result of turn) {
+      const hasArguments = ({ call }: ShownTool): boolean => call.arguments === result.call.arguments;
+      const rank = (tool: ShownTool): number => 2 * Number(hasArguments(tool)) + Number(!tool.hasResult);
+      // Without an ID, only its arguments tell an earlier call from one of another conversation.
+      const withoutId = (byId.get('') ?? []).filter((each) => isLast || hasArguments(each));
+      const candidates = result.call.id ? [...(byId.get(shortName(result.call.id)) ?? []), ...withoutId] : withoutId;
+      const [tool] = candidates
+        .filter((each) => left.has(each) && each.canHave(result))
+        .sort((a, b) => rank(b) - rank(a));
+      if (tool === undefined) continue;
+      left.delete(tool);
+      matches.push([tool, result]);
+    }
+    if (isLast) {
+      const answered = new Set(matches.map(([tool]) => tool.response));
+      for (const tool of left) if (tool.hasResult && !answered.has(tool.response)) left.delete(tool);
+    }
+    if (left.size === 0) break;
+    isLast = false;
   }
-  for (const [tool, { text, isError }] of matches) tool.show(text, isError);
+  for (const [tool, { text, isError }] of matches.reverse()) tool.show(text, isError);
 }
 
 export function shortName(name: string): string {
@@ -211,6 +239,31 @@ function firstCharacters(text: string, count: number): string {
 }
 
 function encode(id: string, name: string, value: string, marks: object): string {
-  const kept = firstCharacters(value, VALUE_CHARACTERS);
-  return JSON.stringify({ id, [name]: kept.toWellFormed(), ...marks, ...(kept !== value && { shortened: true }) });
+  const start = firstCharacters(value, VALUE_CHARACTERS);
+  const kept = start === value ? value : (shortenJson(value) ?? start);
+  return JSON.stringify({ id, [name]: kept.toWellFormed(), ...marks, ...(start !== value && { shortened: true }) });
+}
+
+/** Cuts the text of a JSON object or array so that it stays one, because a page reads its fields. */
+function shortenJson(text: string): string | undefined {
+  try {
+    const value = parse(text);
+    if (typeof value !== 'object' || value === null) return undefined;
+    let size = 0;
+    for (let step = 4096; step >= 1; step /= 2) {
+      if (size + step < VALUE_CHARACTERS && toJson(pruned(value, size + step)).length <= VALUE_CHARACTERS) size += step;
+    }
+    return toJson(pruned(value, size));
+  } catch {
+    return undefined;
+  }
+}
+
+/** Cuts all strings and objects to a size, and arrays to a tenth of it, so that their first items stay readable. */
+function pruned(value: unknown, size: number): unknown {
+  if (typeof value === 'string') return firstCharacters(value, size);
+  if (Array.isArray(value)) return value.slice(0, Math.ceil(size / 10)).map((item) => pruned(item, size));
+  if (!isPlainObject(value)) return value;
+  const fields = Object.entries(value).slice(0, size);
+  return Object.fromEntries(fields.map(([name, item]) => [name, pruned(item, size)]));
 }

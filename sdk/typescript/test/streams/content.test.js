@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { it } from 'node:test';
 import { ask, ConfigError, DivergedError, NonRetryableError, part, RetryLater, sse, step } from 'runstate-cluster-sdk';
 import { StreamedCall } from '../../dist/llm/adapters/recording/streamed-call.js';
-import { parseChoice } from '../../dist/streams/choices.js';
+import { findMisspelling, parseChoice } from '../../dist/streams/choices.js';
 import { JobStream } from '../../dist/streams/job-streams.js';
 import { connect, REPLY, REQUEST, sse as event, STREAMED, streamOf } from '../durable/models.js';
 import { test } from '../durable/scene.js';
@@ -58,6 +58,39 @@ it('shortens large arguments and results, and marks them', () => {
     ],
   );
 });
+
+for (const { name, call, output, arguments: given, result } of cases('stream_content', 'built_in_tools')) {
+  it(`shows ${name}`, () => {
+    const next = { input: [call, output] };
+    assert.deepEqual(
+      partsAfter(EVERYTHING, { api: 'responses', events: [{ output: [call] }], next }).map(([, , text]) =>
+        JSON.parse(text),
+      ),
+      [{ id: 'c', arguments: given }, result],
+    );
+  });
+}
+
+it('keeps the fields and the first rows of shortened JSON', () => {
+  const given = (length) => `{"content":"${'x'.repeat(length)}","path":"report.md","id":9223372036854775807}`;
+  const rows = Array.from({ length: 5000 }, (_, id) => ({ id, city: 'Oslo' }));
+  const call = { id: 'c1', function: { name: 'refund', arguments: given(9000) } };
+  const events = [{ choices: [{ message: { tool_calls: [call] } }] }];
+  const next = { messages: [{ role: 'tool', tool_call_id: 'c1', content: JSON.stringify(rows) }] };
+  assert.deepEqual(
+    partsAfter(CHOSEN, { api: 'chat', events, next }).map(([, , text]) => JSON.parse(text)),
+    [
+      { id: 'c1', arguments: given(7942), shortened: true },
+      { id: 'c1', result: JSON.stringify(rows.slice(0, 324)), shortened: true },
+    ],
+  );
+});
+
+for (const { name, chosen, offered, refused } of cases('stream_content', 'spellings')) {
+  it(`${refused ? 'refuses' : 'accepts'} the names of tools with ${name}`, () => {
+    assert.equal(findMisspelling(parseChoice({ tools: chosen }), offered) !== undefined, refused);
+  });
+}
 
 it('refuses an invalid choice', () => {
   for (const stream of [{ tool: true }, { tools: 'refund' }, { tools: [1] }, { text: 0 }, ['text'], 'all']) {
@@ -151,6 +184,13 @@ for (const [fromStep, thought] of [
     assert.deepEqual(pageOf(await readAll(s.job, EVERYTHING)), [thought, ...tool]);
   });
 }
+
+test('fails a job with a misspelled tool before the model is called', async (s) => {
+  const post = connect(s, () => assert.fail('the call was sent'), { rpm: 100_000 });
+  const request = { ...STREAMED, tools: [{ type: 'function', function: { name: 'refund' } }] };
+  await startAgent(s, () => post(request), { stream: { tools: ['refnud'] } });
+  await assert.rejects(s.job.result({ timeout: HANG_SECONDS }), /has 'refnud', but .* is named 'refund'/);
+});
 
 test('shows only the questions of a step without a stream, at any depth', async (s) => {
   const reply = replier(s);

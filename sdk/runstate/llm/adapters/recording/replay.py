@@ -127,6 +127,7 @@ class RecordedCall:
         self._closing: asyncio.Future[None] | None = None
         self._calls_seen = 0  # the routine's model calls when its stream last passed something on
         tools = identity.conversation.tools
+        self._tools = tools
         self._secrets = secrets_of(request)
         with self._call.store.lock:
             routine.model_calls += 1
@@ -224,6 +225,8 @@ class RecordedCall:
     # ------------------------------------------------------------------ a live call
 
     async def _send_if_room(self) -> Any:
+        if (stream := self._call.store.stream) is not None and (error := stream.choice.find_misspelling(self._tools)):
+            raise self._call.interrupt(error)
         async with self._room.reserved():
             return await self._send()
 

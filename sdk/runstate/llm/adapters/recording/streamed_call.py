@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from runstate.durable.state.routines import Routine
 from runstate.llm.formats.fields import Json
-from runstate.llm.formats.summaries import Summary, latest_results, reasoning_in
+from runstate.llm.formats.summaries import Summary, reasoning_in, results_backwards
 from runstate.llm.usage import Api
 from runstate.streams.job_streams import JobStream, hash_text
 from runstate.streams.parts import Part, show_results
@@ -36,11 +36,10 @@ class StreamedCall:
 
     def begin(self, body: Json) -> None:
         """Note that the request is being sent, and show the results of tools that it has."""
-        results = latest_results(body) if self._stream.choice.tools else ()
         with self._lock:
             self._stream.begin_call(self._parts)
-            if results:
-                show_results(self._stream.tools(), results)
+            if self._stream.choice.tools and (tools := self._stream.tools()):
+                show_results(tools, results_backwards(body))
 
     def end(self, *, failed: bool, is_cut_off: bool) -> str | None:
         """Return the key that the call's record must name, or None if nothing of the call may stay."""
@@ -72,9 +71,9 @@ class StreamedCall:
     def _show_tools(self) -> None:
         """A call appears only when its response is complete, because its arguments may be cut off until then."""
         used_ids = {tool.id for tool in self._stream.tools()}
-        for call, is_hosted in self.summary.tool_calls():
+        for call, hosted in self.summary.tool_calls():
             if self._choice.shows_tool(call.name):
                 tool = self._parts.add_tool(call, used_ids)
                 used_ids.add(tool.id)
-                if is_hosted:  # its result is no message of the program's, and may be encrypted
-                    tool.show("")
+                if hosted is not None:  # its result is no message of the program's, and may be encrypted
+                    tool.show(hosted.text, is_error=hosted.is_error)

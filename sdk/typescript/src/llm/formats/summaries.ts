@@ -10,7 +10,7 @@ import { shorten, type StoredSummary } from '../../durable/history/content.js';
 import type { Part, StreamedCall, ToolResult } from '../../streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
-import { at, countAt, isObject, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
+import { at, countAt, isObject, isSet, type Json, objectAt, objectsAt, pick, sum, textAt } from './fields.js';
 
 const TEXT_CHARACTERS = 4000;
 const ARGUMENT_CHARACTERS = 2000;
@@ -18,6 +18,9 @@ const NAME_CHARACTERS = 256;
 const CALLS_MAX = 32;
 // The types of the calls whose results the program returns. The provider runs those of any other type.
 const PROGRAM_CALLS = /^(tool_use|(function|custom_tool|computer|shell|local_shell|apply_patch)_call)$/;
+// The fields in which OpenAI's own tools have their arguments, unless that is `action`.
+const BUILT_IN_ARGUMENTS = ['actions', 'operation', 'code', 'queries', 'revised_prompt', 'file_id', 'video_id'];
+const PATH_STEP = /\.([^.[]+)|\['(.*?)'\]|\[(\d{1,9})\]/g; // of a JSONPath
 const SEPARATOR = '\n\n';
 
 interface Call {
@@ -26,6 +29,7 @@ interface Call {
   id: string;
   type?: string;
   choice?: number;
+  hasFailed?: boolean;
   /** The arguments that a stream sends later. They replace the placeholder in `given`. */
   streamed?: string;
 }
@@ -80,7 +84,7 @@ export class Summary {
   }
 
   /** Returns the calls of the first choice, each with whether the provider has run it. */
-  toolCalls(): (StreamedCall & { isHosted: boolean })[] {
+  toolCalls(): (StreamedCall & { isHosted: boolean; hasFailed: boolean })[] {
     return this.#calls
       .filter(({ choice }) => !choice)
       .map((call) => ({
@@ -88,6 +92,7 @@ export class Summary {
         name: call.name,
         arguments: argumentsOf(call),
         isHosted: !PROGRAM_CALLS.test(call.type ?? 'tool_use'),
+        hasFailed: call.hasFailed === true,
       }));
   }
 
@@ -118,6 +123,22 @@ export class Summary {
     if (call && typeof given === 'string') call.streamed = (call.streamed ?? '') + given;
     else if (call && isObject(given)) call.given = given;
   }
+
+  /** Adds one of Gemini's `partialArgs`, which is a value or the next piece of a string. */
+  addArgument(position: number, piece: Json): void {
+    const call = this.#latest.get(position);
+    const steps = [...textAt(piece, 'jsonPath').matchAll(PATH_STEP)];
+    if (call === undefined || steps.length >= 100) return;
+    const path = steps.map(([, name, quoted, index]) => name ?? quoted ?? Number(index));
+    call.given = withValue(call.given, path, piece.stringValue ?? piece.numberValue ?? piece.boolValue ?? null);
+  }
+}
+
+function withValue(old: unknown, [step, ...rest]: (string | number)[], value: unknown): unknown {
+  if (step === undefined) return typeof old === 'string' && typeof value === 'string' ? old + value : value;
+  if (typeof step === 'string') return { ...objectAt(old), [step]: withValue(at(old, step), rest, value) };
+  const items = listed(old);
+  return items.toSpliced(step, 1, withValue(items[step], rest, value));
 }
 
 function argumentsOf({ streamed, given }: Call): string {
@@ -142,11 +163,19 @@ function addBlocks(summary: Summary, blocks: unknown, position = 0): void {
     } else if (kind === 'text') {
       summary.addText(block.text);
     } else if (/(tool_use|_call)$/.test(kind)) {
-      const given = firstSet(block.arguments, block.input, block.action);
-      const id = textAt(block, 'call_id') || textAt(block, 'id');
-      summary.addCall(position, { name: textAt(block, 'name') || kind, given, id, type: kind });
+      summary.addCall(position, callIn(block, kind));
     }
   }
+}
+
+function callIn(block: Json, kind: string): Call {
+  const given = firstSet(block.arguments, block.input, pick(block, BUILT_IN_ARGUMENTS), block.action);
+  const id = textAt(block, 'call_id') || textAt(block, 'id');
+  const hasFailed = block.status === 'failed' || isSet(block.error);
+  const call = { name: textAt(block, 'name') || kind, given, id, type: kind, hasFailed };
+  if (block.execution === 'client') call.type = 'function_call';
+  else if (at(block, 'environment', 'type') === 'container_reference') call.type = 'container_call';
+  return call;
 }
 
 /** Reads one field of each choice, because some servers repeat a delta in `text`, or all of them in `message`. */
@@ -207,7 +236,8 @@ function readGemini(summary: Summary, event: Json): void {
     for (const part of objectsAt(candidate, 'content', 'parts')) {
       if (!part.thought) summary.addText(part.text, choice);
       const call = objectAt(part, 'functionCall');
-      summary.addCall(0, { name: textAt(call, 'name'), given: call.args, id: textAt(call, 'id'), choice });
+      summary.addCall(choice, { name: textAt(call, 'name'), given: call.args, id: textAt(call, 'id'), choice });
+      for (const piece of objectsAt(call, 'partialArgs')) summary.addArgument(choice, piece);
     }
   }
 }
@@ -340,21 +370,24 @@ const REASONING_READERS: Partial<Record<Api, (event: Json) => Found>> = {
 
 type Item = StreamedCall | ToolResult;
 
-/** Returns the results after the last call. Frameworks may shorten earlier ones, which must not change the stream. */
-export function latestResults(body: Json): ToolResult[] {
+/** Yields the results that follow each run of calls in a request, all from the last to the first. */
+export function* resultsBackwards(body: Json): Iterable<ToolResult[]> {
   const results: ToolResult[] = [];
   const calls = new Set<StreamedCall>();
   for (const item of itemsBackwards(body)) {
-    if (!('call' in item)) calls.add(item);
-    else if (calls.size > 0) break;
-    else results.push(item);
+    if ('call' in item && calls.size > 0) {
+      yield results.splice(0).map((result) => withCall(result, calls));
+      calls.clear();
+    }
+    if ('call' in item) results.push(item);
+    else calls.add(item);
   }
-  return results.map((result) => withCall(result, calls)).reverse();
+  yield results.map((result) => withCall(result, calls));
 }
 
 /** Completes a result with its call, and removes that from `calls`. Both are visited from the last to the first. */
 function withCall(result: ToolResult, calls: Set<StreamedCall>): ToolResult {
-  const call = [...calls].find(({ id, name }) => id === result.call.id && ['', name].includes(result.call.name));
+  const call = calls.values().find(({ id, name }) => id === result.call.id && ['', name].includes(result.call.name));
   if (call === undefined) return result;
   calls.delete(call);
   return { ...result, call };
@@ -377,7 +410,13 @@ function* itemsOf(block: Json): Iterable<Item> {
   } else if (kind === 'tool_result') {
     yield resultOf(textAt(block, 'tool_use_id'), '', block.content, block.is_error === true);
   } else if (kind.endsWith('_call_output')) {
-    yield resultOf(textAt(block, 'call_id'), '', block.output);
+    const output = at(block, 'output', 'type') === 'computer_screenshot' ? '' : block.output;
+    const outcomes = objectsAt(block, 'output').map((command) => objectAt(command, 'outcome'));
+    const isError = block.status === 'failed' || outcomes.some((outcome) => isSet(outcome) && outcome.exit_code !== 0);
+    const callId = textAt(block, 'call_id') || textAt(block, 'id'); // a local shell has only the latter
+    yield resultOf(callId, '', output, isError);
+  } else if (kind === 'tool_search_output') {
+    yield resultOf(textAt(block, 'call_id'), '', asText(objectsAt(block, 'tools')));
   } else if (kind === 'function_result') {
     yield resultOf(textAt(block, 'call_id'), textAt(block, 'name'), block.result, block.is_error === true);
   } else if (isObject(response)) {
@@ -402,7 +441,9 @@ function callOf(id: string, call: Json, kind = ''): StreamedCall {
 
 function resultOf(id: string, name: string, content: unknown, isError = false): ToolResult {
   const textOf = (block: unknown): string =>
-    isSet(at(block, 'json')) ? asText(at(block, 'json')) : textAt(block, 'text');
+    isSet(at(block, 'json'))
+      ? asText(at(block, 'json'))
+      : textAt(block, 'text') || textAt(block, 'stdout') + textAt(block, 'stderr');
   const text = Array.isArray(content) ? content.map(textOf).filter(Boolean).join('\n') : asText(content ?? '');
   return { call: { id, name, arguments: '' }, text, isError };
 }

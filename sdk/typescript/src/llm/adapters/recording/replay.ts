@@ -26,7 +26,7 @@ import { Restart } from '../../../durable/state/restarts.js';
 import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../../../durable/state/routines.js';
 import { explainTools } from '../../../durable/warnings.js';
 import { LeaseLostError, NonRetryableError, type RunstateError, StoppedError } from '../../../errors.js';
-import { unstreamed } from '../../../streams/choices.js';
+import { findMisspelling, unstreamed } from '../../../streams/choices.js';
 import type { Ticket } from '../../accounts/settlements.js';
 import { contextTokens, rememberContext } from '../../estimates.js';
 import { countNumbers } from '../../formats/embeddings.js';
@@ -135,7 +135,7 @@ export class RecordedCall implements Recorder, OpenStream {
     execution.hasGuessed ||= guessed;
     if (note) await routine.append({ kind: 'note' }, note);
     if (restart) throw routine.interrupt(new Restart('a response may have gone to the wrong request'));
-    if (record === undefined) return live(routine, this.#call, () => this.#room.reserve(() => this.#send()));
+    if (record === undefined) return live(routine, this.#call, () => this.#sendIfRoom());
     this.#room.note(record);
     const isEarly = 'readEarly' in record.body && !routine.replay.isNext(record);
     const turn = play(routine, record, this.#call);
@@ -154,6 +154,12 @@ export class RecordedCall implements Recorder, OpenStream {
     const head = { status: body.status, statusText: body.statusText as string, headers };
     const response = new Response(content.length > 0 || body.error ? stream : null, head);
     return Object.defineProperty(response, 'url', { value: this.#request.url.href }); // not recorded: it may have a key
+  }
+
+  #sendIfRoom(): Promise<Response> {
+    const { stream } = this.#routine.execution.store;
+    const error = stream && findMisspelling(stream.choice, this.#request.identity.tools);
+    return error ? Promise.reject(this.#routine.interrupt(error)) : this.#room.reserve(() => this.#send());
   }
 
   onAdmitted(ticket: Ticket): void {

@@ -5,7 +5,7 @@ import { type Choice, onlyNamedTools, showsTool } from '../../../streams/choices
 import { hashText, type JobStream } from '../../../streams/job-streams.js';
 import { type CallParts, type Part, showResults } from '../../../streams/parts.js';
 import type { Json } from '../../formats/fields.js';
-import { latestResults, reasoningIn, Summary } from '../../formats/summaries.js';
+import { reasoningIn, resultsBackwards, Summary } from '../../formats/summaries.js';
 import type { Api } from '../../usage.js';
 
 /**
@@ -36,7 +36,7 @@ export class StreamedCall {
   begin(readBody: () => Json): void {
     this.#stream.beginCall(this.#parts);
     const tools = this.#stream.choice.tools ? this.#stream.tools() : [];
-    if (tools.length > 0) showResults(tools, latestResults(readBody()));
+    if (tools.length > 0) showResults(tools, resultsBackwards(readBody()));
   }
 
   /** Reads a whole response, or the next event of a stream. */
@@ -77,7 +77,7 @@ export class StreamedCall {
     for (const call of this.summary.toolCalls().filter(({ name }) => showsTool(this.#choice, name))) {
       const tool = this.#parts.addTool(call, usedIds);
       usedIds.add(tool.id);
-      if (call.isHosted) tool.show(''); // its result is no message of the program's, and may be encrypted
+      if (call.isHosted) tool.show('', call.hasFailed); // its result is no message of the program's, and may be encrypted
     }
   }
 }
