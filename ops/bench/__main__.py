@@ -34,11 +34,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     group = parser.add_argument_group("options of the part `features`")
     for option, names in (("--features", FEATURES), ("--interfaces", INTERFACES)):
         group.add_argument(option, nargs="+", choices=names, default=(), metavar="NAME", help=", ".join(names))
-    group.add_argument(
+    parser.add_argument(
         "--against",
         type=lambda path: Path(path).resolve(),
         metavar="DIR",
-        help="compare the large cases, or all cases of --features, with a checkout whose TypeScript SDK is built",
+        help="compare `batch`, and the large or selected cases of `features`, with another checkout",
     )
     options = parser.parse_args(arguments)
     if options.publish and (options.features or options.interfaces):

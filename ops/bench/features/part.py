@@ -25,7 +25,7 @@ type Clients = Callable[[str, str], Client]  # by interface and side
 def measure(bench: Bench) -> list[Figure]:
     if "typescript" in (bench.interfaces or INTERFACES):
         node_sdk.ensure_built()
-    peers = {_commit_of(bench.against): bench.against} if bench.against else {}
+    peers = {commit_of(bench.against): bench.against} if bench.against else {}
     with ExitStack() as stack:
         checkouts = {OURS: ROOT, **peers}
         clients = cache(lambda interface, name: stack.enter_context(start_client(interface, checkouts[name])))
@@ -90,5 +90,5 @@ def _label(case: Case, interface: str) -> str:
     return f"{case.label.format(f'{case.size:,}')} ({INTERFACES[interface]})"
 
 
-def _commit_of(checkout: Path) -> str:
+def commit_of(checkout: Path) -> str:
     return subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=checkout, text=True).strip()

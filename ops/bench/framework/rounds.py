@@ -52,7 +52,7 @@ class Bench:
         versions: The part records the version of each other system here.
         features: The features that the part `features` measures, or none for all.
         interfaces: Likewise, its interfaces.
-        against: Another checkout, with whose SDKs and command that part compares.
+        against: Another checkout, with whose SDKs and command that part compares. The part `batch` runs its server too.
     """
 
     quick: bool = False

@@ -42,11 +42,15 @@ class Program:
 
     def ask(self, command: str, *arguments: object, needs: Program | None = None) -> Reply:
         """Run a command. Raises RuntimeError if this program or the one that it needs exits, or after a timeout."""
+        self.send(command, *arguments)
+        return Reply(**self.read(needs))
+
+    def send(self, command: str, *arguments: object) -> None:
+        """Start a command."""
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):  # `read` reports the exit, with the program's log
             self._process.stdin.write(json.dumps([command, *arguments]).encode() + b"\n")
             self._process.stdin.flush()
-        return Reply(**self.read(needs))
 
     def read(self, needs: Program | None = None) -> Any:
         """Wait for the program's next line of JSON."""

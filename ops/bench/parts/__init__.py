@@ -7,6 +7,7 @@ PARTS = {
     "calls": "ops.bench.parts.calls",
     "jobs": "ops.bench.jobs.part",
     "durable": "ops.bench.parts.durable",
+    "batch": "ops.bench.batch.part",
     "streams": "ops.bench.streams.part",
     "service": "ops.bench.service.part",
     "features": "ops.bench.features.part",

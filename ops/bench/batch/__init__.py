@@ -1,0 +1,1 @@
+"""The part `batch`: an agent over many rows, against Curator, Inspect AI and DBOS."""
