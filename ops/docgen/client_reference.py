@@ -58,6 +58,7 @@ SECTIONS = {
     ),
     "Test server": "Server server",
     "Fake job": "job FakeJob EmittedEvent",
+    "Offline replay": "ReplayedJob SentRequest MissingRequest replay areplay",
 }
 # Members that only the SDK itself uses, although their names have no underscore.
 INTERNAL_MEMBERS = {"Options.changed", "Queue.address", "Queue.task"}

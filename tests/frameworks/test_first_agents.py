@@ -1,4 +1,7 @@
-"""Run the agent of `durable.md`, and the lead that `subagents.md` puts above it, in each language."""
+"""Run the agent of `durable.md`, and the lead that `subagents.md` puts above it, in each language.
+
+`histories.md` then inspects its job.
+"""
 
 import shutil
 import sys
@@ -64,3 +67,16 @@ def test_agent_answers_and_a_repeated_key_costs_nothing(memory, provider, tmp_pa
     assert len(provider.requests) == (6 if has_lead else 2)
     rs = memory.client(run="default")
     assert Decimal(rs.scope(rs.run_id()).budget("openai").status()["spent"]) == provider.bill
+
+
+def test_job_is_found_replayed_and_forked(memory, provider, tmp_path):
+    support, worker, producer, _ = files_in("python")
+    (tmp_path / support.file).write_text(support.text.replace('agent("support"', 'agent("support", keep_history="7d"'))
+    (tmp_path / worker.file).write_text(worker.text)
+    (inspector,) = blocks(DOCS / "histories.md")
+    inspector.printed = f"…Where is order 17?…function_call_output…\n{ANSWER}"
+    environ = reader(memory.environ(), "default")
+    command = [sys.executable, worker.file]
+    with closing(Program("worker", command, tmp_path / "log", environ=environ, directory=tmp_path)):
+        run([replace(producer, printed=ANSWER), inspector], environ, tmp_path)
+    assert len(provider.requests) == 3  # the replay has sent none, and the fork one

@@ -68,7 +68,12 @@ class _NoDelivery:
 
 
 class Check:
-    """One check of one job. Call `load`, and then `run` in a task of its own."""
+    """One check of one job. Call `load`, and then `run` in a task of its own.
+
+    Attributes:
+        execution: Its latest pass through the handler.
+        error: What the handler has raised in that pass, or None.
+    """
 
     def __init__(
         self, space: Space, message: Mapping[str, Any], settings: ExecutionSettings, proof: Mapping[str, Any]
@@ -81,6 +86,8 @@ class Check:
         self.store = Store(self.job, settings.version, None, build=build, read_only=True)
         self._settings = settings
         self._refused: str | None = None
+        self.execution: Execution | None = None
+        self.error: BaseException | None = None
 
     async def load(self) -> None:
         await run_async(self.store.load())
@@ -95,6 +102,8 @@ class Check:
                 if (needed := choose_version(self.job, self.store, self._settings.version)) > self._settings.version:
                     return Finding(f"it waits for a worker with at least version {needed}.")
                 execution = Execution(self.job, self.store, self._settings, Flag(), mode)
+                execution.requests = [] if self.store.history.has_ended else None
+                self.execution = execution
                 if (finding := await self._replay(execution, handler)) is not None:
                     return finding
         finally:
@@ -121,6 +130,7 @@ class Check:
         still_open = {HANDLER, *history.open_steps()}  # an obsolete step ends without its replay
         left = (execution.replays.get(number, replays[number]).awaited for number in replays if number in still_open)
         awaited = next(filter(None, left), None)
+        self.error = error
         if isinstance(error, RetryLater) and error.seconds == 0 and self.store.dropped_writes > changes:
             return None
         if isinstance(error, DivergedError):

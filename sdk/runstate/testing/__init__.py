@@ -48,8 +48,21 @@ from runstate.durable.fake_routine import EmittedEvent, FakeJob
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
 from runstate.testing.fakes import failure, job
+from runstate.testing.offline import MissingRequest, ReplayedJob, SentRequest, areplay, replay
 
-__all__ = ["EmittedEvent", "FakeJob", "Server", "failure", "job", "server"]
+__all__ = [
+    "EmittedEvent",
+    "FakeJob",
+    "MissingRequest",
+    "ReplayedJob",
+    "SentRequest",
+    "Server",
+    "areplay",
+    "failure",
+    "job",
+    "replay",
+    "server",
+]
 
 
 class Server:

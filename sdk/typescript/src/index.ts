@@ -149,3 +149,4 @@ export type {
 } from './runs/events.js';
 export * from './runs/timers.js';
 export type { FakeFailureOptions, FakeJobOptions, Testing } from './testing/fakes.js';
+export type { MissingRequest, ReplayedJob, ReplayOptions, SentRequest } from './testing/offline.js';

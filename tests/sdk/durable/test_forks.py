@@ -202,6 +202,13 @@ def test_exported_job_of_format_1_opens():
     assert file["payloads"][stored["$runstate.payload"]["sha256"]]["text"].startswith("Order A-1")
 
 
+def test_exported_job_of_the_typescript_sdk_opens():
+    file = job_file.read(FOLDER / "exported-job-typescript.json")
+    contents = read_contents(file["records"], file["messages"]).values()
+    assert (file["input"], file["job"]["outcome"]) == ("Grüße 😀", "draft-1")
+    assert "did look up" in [each.get("result") for each in contents]
+
+
 @pytest.mark.parametrize(("text", "cause"), [("[", "not an"), ("{}", "not an"), ('{"exportedJob": 2}', "format 2")])
 def test_other_files_are_refused(tmp_path, text, cause):
     (path := tmp_path / "job.json").write_text(text)

@@ -11,6 +11,7 @@ import secrets
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -28,6 +29,9 @@ from runstate.errors import RunstateError, TimeoutError, UnavailableError
 CLOSE_SECONDS = 3.0  # how long closing a client waits for background releases
 PATIENCE_SECONDS_MAX = 720.0  # retries must end while the cluster remembers their idempotency keys
 OUTAGE_PAUSES = (0.25, 1.0)
+
+# In an offline replay, every client uses the settings and the transport of this session, so none can reach a cluster.
+STAND_IN: ContextVar[Session | None] = ContextVar("runstate_stand_in", default=None)
 
 
 class Session:
@@ -89,6 +93,8 @@ class Session:
     @property
     def config(self) -> Config:
         """The resolved settings. Raises ConfigError if one is missing or invalid."""
+        if (session := STAND_IN.get() or self) is not self:
+            return session.config
         if (config := self._config) is not None:
             return config
         with self._lock:
@@ -106,6 +112,8 @@ class Session:
 
     @property
     def transport(self) -> Transport:
+        if (session := STAND_IN.get() or self) is not self:
+            return session.transport
         with self._lock:
             if self._transport is None:
                 self._transport = Transport(self.config, self.outages)
@@ -114,6 +122,8 @@ class Session:
 
     @property
     def leases(self) -> LeaseRenewer:
+        if (session := STAND_IN.get() or self) is not self:
+            return session.leases
         with self._lock:
             if self._leases is None:
                 self._leases = LeaseRenewer(self.transport)

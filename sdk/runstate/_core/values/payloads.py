@@ -28,6 +28,7 @@ from functools import partial
 from typing import Any
 
 from runstate._core.runtime import clock
+from runstate._core.runtime.checking import is_checking
 from runstate._core.runtime.reporting import report
 from runstate._core.runtime.signals import AnyOf, Flag, Signal
 from runstate._core.runtime.threads import run_in_thread
@@ -166,7 +167,7 @@ async def aunpack(store: str | None, data: Any, signal: Signal | None = None) ->
 
 def check_store(store: str | None) -> None:
     """Write and delete a small object, unless that has already succeeded. Raises ConfigError or UnavailableError."""
-    if store is None or store in _checked:
+    if store is None or store in _checked or is_checking():
         return
 
     def probe(files: Any, root: str, options: dict[str, float]) -> None:

@@ -33,11 +33,11 @@ UNREAD_SECONDS = 3.0  # for which a stream that nobody reads may hold up a step 
 async def enter(call: DurableCall) -> AbstractContextManager[None]:
     """Wait until the replay has ended, or needs the step to run. Return the block for the call's work.
 
-    Use it as `with await gate.enter(call):`. A check enters only a step that has records.
+    Use it as `with await gate.enter(call):`. A check enters only a step that has records, and an offline replay none.
     """
     execution = call.execution
     await turns.wait_for_turn(call, None, own=turns.open_start(call))
-    if execution.check is not None and not (call.start and call.store.history.has_calls(call.start.number)):
+    if execution.check is not None and not _has_records_to_check(call):
         await turns.stop_checking(call)
     for slot in QUEUE_SLOTS.get():
         await call.wait(AnyOf([slot.request(), execution.end.closed]))
@@ -48,6 +48,11 @@ async def enter(call: DurableCall) -> AbstractContextManager[None]:
         await let_error_spread(call)
     await _confirm(call)
     return _admitted(call)
+
+
+def _has_records_to_check(call: DurableCall) -> bool:
+    history = call.store.history
+    return call.start is not None and history.has_calls(call.start.number) and not history.has_ended
 
 
 async def live_in_task[T](call: DurableCall, work: Callable[[], Coroutine[Any, Any, T]], *, outlives_caller: bool) -> T:

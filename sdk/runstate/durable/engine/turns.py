@@ -328,7 +328,7 @@ async def stop_checking(call: DurableCall) -> NoReturn:
         call.routine.pause("", clock.monotonic() + DELAY_SECONDS_MAX)
         raise call.interrupt()
     if not call.blocking:  # a call that was cancelled the first time has no record, and is cancelled again
-        await call.wait(execution.end.closed, execution.stall_seconds)
+        await call.wait(execution.end.closed, execution.stall_seconds + (call.gave_up_after or 0))
     if execution.end.closed.is_set() or call.made is None:
         raise call.interrupt()
     raise call.interrupt(DivergedError(f"the handler comes to {describe(call.made)}, which has no record."))

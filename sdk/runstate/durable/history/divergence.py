@@ -59,6 +59,16 @@ class Unmatched:
     digests: Mapping[str, str]
 
 
+@dataclass(frozen=True)
+class MadeRequest:
+    """A model request of an offline replay, with the record that has answered it. `content` is its body."""
+
+    call: Made
+    content: bytes
+    record: Record | None
+    guessed: bool
+
+
 def digest(call: Made) -> dict[str, str]:
     """Return the hashes of a call's parts."""
     return {name: hash_args([value])[:2] for name, value in call.parts().items()}
@@ -100,9 +110,14 @@ def explain(awaited: Record, unmatched: Sequence[Unmatched], waiting: Made | Non
     return "It returned instead." if instead is None else f"It came to {describe(instead)} instead."
 
 
+def changed_parts(record: Record, digests: Mapping[str, str]) -> list[str]:
+    """Return the names of the parts in which a call differs from a record."""
+    before = record.body.get("parts", digests)
+    return [name for name in {**before, **digests} if before.get(name) != digests.get(name)]
+
+
 def _difference(awaited: Record, other: Unmatched) -> str:
-    before = awaited.body.get("parts", other.digests)
-    changed = [name for name in {**before, **other.digests} if before.get(name) != other.digests.get(name)]
+    changed = changed_parts(awaited, other.digests)
     missing = sorted(set(awaited.body.get("tools", ())) - set(other.call.tools))
     if "API" in changed:
         return "It now calls another API."

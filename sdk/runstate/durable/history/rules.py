@@ -76,10 +76,15 @@ class Record:
 
 
 class History:
-    """The records of a job that have not been discarded, as the worker of a `build` reads them."""
+    """The records of a job that have not been discarded, as the worker of a `build` reads them.
+
+    Attributes:
+        has_ended: Whether the job has ended, so that its tails are as final as its other records.
+    """
 
     def __init__(self, records: Iterable[Record] = (), build: str | None = None) -> None:
         self.build = build
+        self.has_ended = False
         self._routines: defaultdict[int, dict[int, Record]] = defaultdict(dict)
         self._outcomes: dict[int, Record] = {}
         for record in records:
@@ -307,7 +312,7 @@ class Replay:
         self._by_conversation = {
             each.body[field]: each for each in records for field in CONVERSATIONS if field in each.body
         }
-        self._tail = set(history.tail(routine))
+        self._tail = set() if history.has_ended else set(history.tail(routine))
         self._ambiguous = {each.body[name] for each in records for name in CONVERSATIONS.values() if name in each.body}
         self._occurrences: Counter[str] = Counter()
         self._first_requests: dict[str, str] = {}  # by conversation

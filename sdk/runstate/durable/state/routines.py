@@ -21,7 +21,7 @@ from runstate._core.work.charges import ROUTINE_REFUSALS, Refusals
 from runstate._core.work.deliveries import HOLD_SECONDS_MAX
 from runstate._core.work.job_context import POOL_JOB, JobContext
 from runstate._core.work.verdicts import mark_final
-from runstate.durable.history.divergence import Unmatched
+from runstate.durable.history.divergence import MadeRequest, Unmatched
 from runstate.durable.history.facts import Embeddings, Facts
 from runstate.durable.history.rules import HANDLER, Record, Replay
 from runstate.durable.history.store import Store
@@ -46,6 +46,7 @@ RAISED: tuple[State, ...] = ("raised", "failed")
 ENDED: tuple[State, ...] = ("returned", *RAISED)  # by itself
 
 _routine: ContextVar[Routine | None] = call_variable("runstate_routine", None)
+OFFLINE_STALL_SECONDS = 2.0
 OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Pause.name`
 RUNNING: set[Execution] = set()  # the attempts of this process
 
@@ -179,6 +180,7 @@ class Execution:
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
+        requests: The model requests of an offline replay. Otherwise None.
         dates: Looks for today's date in its model requests.
         tools: Follows the tool calls of its handler.
         secrets: The credentials of its model requests. A client may quote them in an error that a step records.
@@ -214,6 +216,7 @@ class Execution:
         self.has_guessed = False
         self.has_read_version = False
         self.has_dropped_thinking = False
+        self.requests: list[MadeRequest] | None = None
         self.dates = DateWatch(store)
         self.tools = ToolWatch(settings.repeatable_tools)
         self.secrets = frozenset[str]()
@@ -232,6 +235,11 @@ class Execution:
     def note_progress(self, within_seconds: float = 0) -> None:
         """Note that the replay has advanced, or will once a timer of the program has fired."""
         self.progress_at = max(self.progress_at, self.now() + within_seconds)
+
+    def note_unanswered_call(self) -> None:
+        """An offline replay has almost certainly come to its end then, so a test need not wait for `replay_timeout`."""
+        if self.requests is not None:
+            self.stall_seconds = min(self.stall_seconds, OFFLINE_STALL_SECONDS)
 
     @property
     def is_overdue(self) -> bool:

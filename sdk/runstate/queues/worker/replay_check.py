@@ -80,7 +80,7 @@ class ReplayReport:
         return self.ok
 
 
-async def _replay(queue: Queue[Any, Any], check: Check, mode: CheckMode, run: RunInfo, payload: Any) -> Finding:
+async def run_check(queue: Queue[Any, Any], check: Check, mode: CheckMode, run: RunInfo, payload: Any) -> Finding:
     """Run a check in a context like that of a worker. The run is a new object, which no handler has finished."""
     from runstate.llm.adapters.instrument import guard_checks  # the meter builds on this layer, and is loaded on demand
 
@@ -95,6 +95,13 @@ async def _replay(queue: Queue[Any, Any], check: Check, mode: CheckMode, run: Ru
             return await check.run(mode, partial(_call_handler, queue, data))
 
     return await asyncio.ensure_future(start())
+
+
+def message_of(task: Fields) -> Fields:
+    """Return what a worker would receive for a job."""
+    attempt = task["attempt"] + (task["state"] == "PENDING")
+    message = {name: task[name] for name in ("taskKey", "label", "scopeId", "retryOf", "originId") if name in task}
+    return message | {"id": task["messageId"], "taskId": task["id"], "attempt": attempt}
 
 
 async def _call_handler(queue: Queue[Any, Any], data: Any, execution: Execution) -> Any:
@@ -125,7 +132,7 @@ async def check_result(queue: Queue[Any, Any], received: LeasedMessage, run: Run
     assert queue.settings.durable is not None
     check = Check(received.space, received.message, queue.settings.durable, received.lease.body)
     await check.load()
-    finding = await _replay(queue, check, "result", run, received.message["payload"])
+    finding = await run_check(queue, check, "result", run, received.message["payload"])
     cause = finding.cause
     if not finding.is_certain:
         text = f"check_replay cannot check job {received.message['taskId']} of queue {queue.name!r}: {cause}"
@@ -182,10 +189,8 @@ class DeployCheck:
 
     async def _check(self, queue: Queue[Any, Any], task: Fields) -> None:
         assert queue.settings.durable is not None
-        space, attempt = queue.run.space, task["attempt"] + (task["state"] == "PENDING")
-        message = {name: task[name] for name in ("taskKey", "label", "scopeId", "retryOf", "originId") if name in task}
-        message |= {"id": task["messageId"], "taskId": task["id"], "attempt": attempt}
-        check = Check(space, message, queue.settings.durable, {})
+        space = queue.run.space
+        check = Check(space, message_of(task), queue.settings.durable, {})
         try:
             with requiring_content(task["id"]):
                 await check.load()
@@ -196,7 +201,7 @@ class DeployCheck:
         newest = check.store.history.newest_call()
         if stored["state"] not in ("PENDING", "RUNNING") or newest is None:
             return
-        finding = await _replay(queue, check, "history", run, stored["payload"])
+        finding = await run_check(queue, check, "history", run, stored["payload"])
         self._versions[queue.name][check.store.version] += 1
         if finding.cause is None:
             self._report.passed += 1

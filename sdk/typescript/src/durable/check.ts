@@ -36,6 +36,10 @@ type Handler = (execution: Execution) => Promise<unknown>;
 /** One check of one job. Call `load`, and then `run`. */
 export class Check {
   readonly store: Store;
+  /** Its latest pass through the handler. */
+  execution: Execution | undefined;
+  /** What the handler has thrown in that pass. */
+  error: unknown;
   readonly #delivery: LeasedMessage;
   #refused: string | undefined;
 
@@ -69,7 +73,9 @@ export class Check {
       const job = this.#newJob();
       const needed = chooseVersion(job, store, settings.version);
       if (needed > settings.version) return { cause: `it waits for a worker with at least version ${needed}.` };
-      const finding = await this.#replay(new Execution(job, store, settings, mode), handler);
+      this.execution = new Execution(job, store, { ...settings }, mode); // an offline replay changes its settings
+      if (store.history.endState) this.execution.requests = [];
+      const finding = await this.#replay(this.execution, handler);
       job.abort(new LeaseLostError('the replay check has ended')); // this stops the code that is still running
       if (finding !== undefined) return finding;
     }
@@ -97,6 +103,7 @@ export class Check {
       .filter(([number]) => open.includes(number))
       .map(([number, replay]) => (execution.replays.get(number) ?? replay).awaited)
       .find(Boolean);
+    this.error = outcome?.status === 'rejected' ? outcome.reason : undefined;
     if (outcome?.status === 'rejected') {
       const error: unknown = outcome.reason;
       if (error instanceof RetryLater && error.delayMs === 0 && this.store.droppedWrites > droppedWrites)

@@ -11,6 +11,8 @@ import type { JobMessage } from '../durable/history/store.js';
 import { ConfigError } from '../errors.js';
 import type { Failure } from '../queues/failures.js';
 import type { StepToUndo } from '../queues/jobs/job-steps.js';
+import type { Queue } from '../queues/queue.js';
+import { replay, type ReplayedJob, type ReplayOptions } from './offline.js';
 
 const REASONS = { failed: 'Error: a made-up failure', cancelled: 'cancelled', expired: 'deadline' };
 
@@ -67,10 +69,23 @@ export interface Testing {
    * await runstate.testing.job({}, () => apologize(runstate.testing.failure(order, { steps: [['reserve', 'seat 7']] })));
    */
   failure<I>(input: I, options?: FakeFailureOptions): Failure<I>;
+
+  /**
+   * Runs the handler of an agent or a durable queue against the file of an exported job, and returns its result and its
+   * model requests. It needs no cluster, calls no model and runs no step. The handler's own code does run.
+   *
+   * Throws `DivergedError` if the handler does not repeat the job's calls, and `ConfigError` if the file has no job of
+   * that queue.
+   *
+   * @example
+   * const { result, requests } = await runstate.testing.replay(solve, 'bad.json');
+   */
+  replay<I, R>(agent: Queue<I, R>, file: string, options?: ReplayOptions): Promise<ReplayedJob<R>>;
 }
 
 export const testing: Testing = {
   failure: fakeFailure,
+  replay,
   async job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>> {
     const {
       answers = [],

@@ -31,7 +31,7 @@ from runstate.durable.engine.calls import DurableCall, run_blocking
 from runstate.durable.engine.failures import ends_attempt
 from runstate.durable.engine.gate import UNREAD_SECONDS
 from runstate.durable.history import exceptions
-from runstate.durable.history.divergence import Made
+from runstate.durable.history.divergence import Made, MadeRequest
 from runstate.durable.history.rules import Record
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.restarts import Restart
@@ -142,6 +142,8 @@ class RecordedCall:
         self._made = Made("model", self._model, identity.parts, tools)
         record = self._match.record
         self._fields = self._call.note_match(self._made, self._match.body["key"], record, record)
+        if (noted := routine.execution.requests) is not None:
+            noted.append(MadeRequest(self._made, request.content, record, self._match.guessed))
 
     async def run(self) -> Any:
         """Return the recorded response, or else send the request."""

@@ -1,5 +1,6 @@
 /** The state that one client's handles and verbs share: settings, identity, connections and leases. */
 
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomBytes } from 'node:crypto';
 import {
   type Config,
@@ -28,6 +29,9 @@ export interface Connection {
   readonly cache: SingleFlightCache;
 }
 
+/** In an offline replay, every client uses this connection, so none can reach a cluster. Detached work keeps it too. */
+export const standIn = new AsyncLocalStorage<Connection>();
+
 export class Session {
   /** Distinguishes clients that have the same worker name. */
   readonly id = randomBytes(8).toString('hex');
@@ -46,6 +50,8 @@ export class Session {
 
   /** The settings are resolved on first use. Throws `ConfigError` if one is missing or invalid. */
   get connection(): Connection {
+    const replacement = standIn.getStore();
+    if (replacement !== undefined) return replacement;
     if (this.#current === undefined) {
       if (this.#closed) throw new UnavailableError('failed to send the request: the client is closed; create another');
       const config = resolveConfig(this.#options);
@@ -60,6 +66,11 @@ export class Session {
       this.#connections.push(this.#current);
     }
     return this.#current;
+  }
+
+  /** The options that were set in code. */
+  get options(): RunstateOptions {
+    return this.#options;
   }
 
   configure(options: RunstateOptions): void {

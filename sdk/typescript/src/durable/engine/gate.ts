@@ -20,7 +20,7 @@ import { openStart, stopChecking, waitForTurn } from './turns.js';
 
 const SPREAD_MS = 100; // that an error may take to end its routine
 
-/** Runs new work once it may start. A check enters only a step whose `start` has records. */
+/** Runs new work once it may start. A check enters only a step whose `start` has records, and an offline replay none. */
 export async function live<T>(
   routine: Routine,
   call: NotedCall,
@@ -30,8 +30,10 @@ export async function live<T>(
   const { store, check, end, job } = routine.execution;
   await waitForTurn(routine, undefined, call, undefined, openStart(routine, start));
   // A job that has succeeded has left such a step behind, and does so again.
-  if (check === 'result' && start) await sleep(routine.execution.settings.stallMs, end.closed).catch(() => {});
-  if (check && !(start && store.history.hasCalls(start.number))) throw stopChecking(routine, call);
+  const { endState } = store.history;
+  const hasSucceeded = check === 'result' && (endState === undefined || endState === 'SUCCEEDED');
+  if (hasSucceeded && start) await sleep(routine.execution.settings.stallMs, end.closed).catch(() => {});
+  if (check && !(start && store.history.hasCalls(start.number) && !endState)) throw stopChecking(routine, call);
   for (const request of deferredSlots.getStore() ?? []) await Promise.race([request(), whenAborted(end.closed)]);
   // Otherwise a crash could lose the reply that asked for the work.
   if (call.kind !== 'model') await waitForResponses(routine);

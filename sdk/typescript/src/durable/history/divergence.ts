@@ -42,6 +42,14 @@ export interface Unmatched extends Made {
   digests: Record<string, string>;
 }
 
+/** A model request of an offline replay, with the record that has answered it. `content` is its body. */
+export interface MadeRequest {
+  call: Made;
+  content: string;
+  record: HistoryRecord | undefined;
+  guessed: boolean;
+}
+
 /** Returns the hashes of a call's parts. */
 export function digest(call: Made): Record<string, string> {
   const parts = Object.entries(call.parts?.() ?? {}).filter(([, value]) => value !== undefined);
@@ -85,9 +93,16 @@ export function explain(awaited: HistoryRecord, unmatched: readonly Unmatched[],
   return instead ? `It came to ${describe(instead)} instead.` : 'It returned instead.';
 }
 
-function difference({ kind, body }: HistoryRecord, { digests, tools = [] }: Unmatched): string {
-  const [before, other] = [body.parts ?? digests, 'The call that came instead'];
-  const changed = Object.keys({ ...before, ...digests }).filter((name) => before[name] !== digests[name]);
+/** Returns the names of the parts in which a call differs from a record. */
+export function changedParts({ body }: HistoryRecord, digests: Record<string, string>): string[] {
+  const before = body.parts ?? digests;
+  return Object.keys({ ...before, ...digests }).filter((name) => before[name] !== digests[name]);
+}
+
+function difference(awaited: HistoryRecord, { digests, tools = [] }: Unmatched): string {
+  const { kind, body } = awaited;
+  const other = 'The call that came instead';
+  const changed = changedParts(awaited, digests);
   if (kind !== 'model') {
     if (changed.length === 0) return `${other} has other arguments.`;
     return `${other} differs in: ${changed.slice(0, PARTS_NAMED).join(', ')}.`;

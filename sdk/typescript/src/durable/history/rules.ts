@@ -136,6 +136,8 @@ export function placeOf({ number, body: { turn } }: HistoryRecord): number {
 export class History {
   /** That of the worker that reads it. */
   build: string | undefined;
+  /** The state of a job that has ended. Its tails are as final as its other records. */
+  endState: string | undefined;
   readonly #routines = new Map<number, Set<HistoryRecord>>();
   readonly #outcomes = new Map<number, HistoryRecord>();
 
@@ -350,7 +352,7 @@ export class Replay {
   constructor(history: History, routine: number) {
     this.#history = history;
     this.#routine = routine;
-    this.#tail = new Set(history.tail(routine));
+    this.#tail = new Set(history.endState ? [] : history.tail(routine));
     this.doubted = history.doubtedIn(routine);
     this.overtaken = history.listedIn(routine, 'overtaken');
     this.newest = history.recordsIn(routine).at(-1)?.number ?? 0;

@@ -9,7 +9,7 @@ import { type Interrupted, type Region, regions } from '../../core/work/regions.
 import { markFinal } from '../../core/work/verdicts.js';
 import { ConfigError, isRunstateError, NonRetryableError } from '../../errors.js';
 import type { Choice } from '../../streams/choices.js';
-import { digest, type Made, type Unmatched } from '../history/divergence.js';
+import { digest, type Made, type MadeRequest, type Unmatched } from '../history/divergence.js';
 import { Embeddings, Facts } from '../history/facts.js';
 import { type Body, HANDLER, type HistoryRecord, Replay } from '../history/rules.js';
 import type { Companion, Fields, Store } from '../history/store.js';
@@ -149,6 +149,8 @@ export interface NotedCall extends Made {
  */
 export type State = 'running' | 'returned' | 'threw' | 'failed';
 
+const OFFLINE_STALL_MS = 2000;
+
 /** The durable part of an `Attempt`, which all its routines share. */
 export class Execution {
   /** Decides how it ends. */
@@ -165,6 +167,8 @@ export class Execution {
   hasModelFailed = false;
   /** Whether its handler has ended while calls were running, as after a race. */
   hasLeftCalls = false;
+  /** The model requests of an offline replay. */
+  requests: MadeRequest[] | undefined;
   readonly dates: DateWatch;
   /** Follows the tool calls of its handler. */
   readonly tools: ToolWatch;
@@ -196,6 +200,11 @@ export class Execution {
   now(): number {
     this.#now = Math.max(this.#now, now() - this.job.space.unreachableMs());
     return this.#now;
+  }
+
+  /** An offline replay has almost certainly come to its end then, so a test need not wait for `replayTimeout`. */
+  noteUnansweredCall(): void {
+    if (this.requests) this.settings.stallMs = Math.min(this.settings.stallMs, OFFLINE_STALL_MS);
   }
 
   /** Calls `callback` once `now` has reached a deadline, unless that becomes infinite. Returns what cancels this. */
@@ -366,6 +375,7 @@ export class Routine {
   /** Notes a call that is made now, and the record that it matches. */
   noteCall(made: Made, record: HistoryRecord | undefined): NotedCall {
     if (record) return made;
+    this.execution.noteUnansweredCall();
     const call = { ...made, digests: digest(made) };
     if (this.replay.awaited) this.unmatched.push(call);
     return call;

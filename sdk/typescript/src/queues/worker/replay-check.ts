@@ -67,7 +67,7 @@ export interface ReplayReport {
 }
 
 /** Runs a check in a context like that of a worker. `run` must be a new object, which no handler has finished. */
-async function replay(
+export async function runCheck(
   { handler }: QueueDefinition,
   check: Check,
   mode: CheckMode,
@@ -92,6 +92,13 @@ async function replay(
   );
 }
 
+/** Returns what a worker would receive for a job. */
+export function messageOf(task: Task): Partial<LeasedMessage['message']> {
+  const { id: taskId, messageId: id, taskKey, scopeId, label, retryOf, originId } = task;
+  const attempt = task.attempt + Number(task.state === 'PENDING');
+  return { id, taskId, taskKey, scopeId, attempt, label, ...(retryOf && { retryOf }), ...(originId && { originId }) };
+}
+
 /** Returns the test that passes a running job's result on if a replay returns it too, and else throws `DivergedError`. */
 export function resultCheck(
   queue: QueueDefinition,
@@ -108,7 +115,7 @@ export function resultCheck(
     }
     const check = new Check(space, message, queue.durable!, lease.proof.token);
     await check.load();
-    const finding = await replay(queue, check, 'result', Run.admitted(space, await run.info()), payload);
+    const finding = await runCheck(queue, check, 'result', Run.admitted(space, await run.info()), payload);
     let { cause } = finding;
     if (finding.isUncertain) {
       const text = `checkReplay cannot check job ${message.taskId} of queue '${queue.name}': ${cause}`;
@@ -177,23 +184,10 @@ class DeployCheck {
   }
 
   async #check(queue: QueueDefinition, task: Task): Promise<void> {
-    const [report, { space }, { id: taskId, messageId, taskKey, scopeId, retryOf, originId }] = [
-      this.#report,
-      queue.run,
-      task,
-    ];
-    const attempt = task.attempt + Number(task.state === 'PENDING');
-    const message = {
-      id: messageId,
-      taskId,
-      taskKey,
-      scopeId,
-      attempt,
-      label: task.label,
-      ...(retryOf && { retryOf }),
-      ...(originId && { originId }),
-    };
-    const check = new Check(space, message, queue.durable!);
+    const report = this.#report;
+    const { space } = queue.run;
+    const { id: taskId, messageId } = task;
+    const check = new Check(space, messageOf(task), queue.durable!);
     let run, stored;
     try {
       await check.load().catch((error: unknown) => Promise.reject(lacksContent(taskId, error)));
@@ -205,7 +199,7 @@ class DeployCheck {
     }
     const newest = check.store.history.newestCall();
     if (!['PENDING', 'RUNNING'].includes(stored.state) || !newest) return;
-    const { cause, isUncertain } = await replay(queue, check, 'history', Run.admitted(space, run), stored.payload);
+    const { cause, isUncertain } = await runCheck(queue, check, 'history', Run.admitted(space, run), stored.payload);
     const [counts, { version }] = [report.versions[queue.name]!, check.store];
     counts[version] = (counts[version] ?? 0) + 1;
     if (cause === undefined) report.passed++;

@@ -120,6 +120,8 @@ export class RecordedCall implements Recorder, OpenStream {
     const date = this.#match.record ? undefined : routine.execution.dates.findUnexplained(identity.userTexts());
     if (date) routine.warnIfReplayed('date', () => warnOfDate(routine, date));
     this.#call = routine.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
+    const { record, guessed } = this.#match;
+    routine.execution.requests?.push({ call: this.#call, content: request.content, record, guessed });
   }
 
   /** Returns the recorded response, or else sends the request. An abort is recorded, so a replay ignores the signal. */
