@@ -6,6 +6,7 @@ injects faults into the same deployment.
 
 import argparse
 import os
+import shlex
 import signal
 import socket
 import sys
@@ -114,7 +115,9 @@ def _supervise(cluster: LocalCluster, running: Service) -> None:
     print(f"Service:    {running.url}")
     print(f"Provider:   {provider}")
     print(f"Console:    {cluster.nodes[0].url}/console, with the key {cluster.api_key}")
-    print(f"Commands:   . {cluster.data / 'env'}; export PATH={Path(sys.executable).parent}:$PATH")
+    variables = shlex.quote(str(cluster.data / "env"))
+    programs_directory = shlex.quote(str(Path(sys.executable).parent))
+    print(f'Commands:   set -a; . {variables}; set +a; export PATH={programs_directory}:"$PATH"')
     print(f"Logs:       {running.directory}")
     print("Processes: ", *(f"{name} {one.pid}," for name, one in programs.items()), f"leader {cluster.leader_pid()}")
     print("A process that you kill is restarted. Ctrl-C stops everything and deletes the data.", flush=True)

@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import shutil
 from collections import Counter
 from contextlib import contextmanager
 from decimal import Decimal
 
 import httpx
 
+from chaos.harness.builds import ROOT
 from chaos.harness.waiting import eventually
 from chaos.testbed.llm_provider import Provider
 from tests.api.support import cli
@@ -54,6 +56,17 @@ class Browser:
 
     def path(self, question):
         return "/customers/{}/requests/{}".format(*question.split("/"))
+
+
+def edited(directory, edits):
+    """Copy the example into the directory, and edit its jobs.py."""
+    jobs = shutil.copytree(ROOT / "sdk/examples/service", directory / "service") / "jobs.py"
+    text = jobs.read_text()
+    for old, new in edits.items():
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
+    jobs.write_text(text)
+    return directory
 
 
 def wait(condition, what):

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,13 +12,12 @@ from decimal import Decimal
 
 import pytest
 
-from chaos.harness.builds import ROOT
 from chaos.harness.ports import PortBlock
 from chaos.testbed.agent_provider import TOPICS, AgentProvider, prompt_of
 from chaos.testbed.service import service
 from ops.docgen.pages import DOCS
 from tests.integration.support.doc_examples import blocks
-from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
+from tests.ops.services import AT_CAP, Browser, Recording, charges, command, edited, quiet, wait
 from tests.quiet import FAILOVER
 
 CUSTOMERS = ("acme", "globex", "initech")
@@ -96,17 +94,6 @@ class Customers(Browser):
     def wait_for(self, field, questions):
         """Wait until the page of each question has the field, and return its values."""
         return [wait(lambda one=one: self.send("GET", one).get(field), f"{one}: {field}") for one in questions]
-
-
-def edited(directory, edits):
-    """Copy the example into the directory, and edit its jobs.py."""
-    jobs = shutil.copytree(ROOT / "sdk/examples/service", directory / "service") / "jobs.py"
-    text = jobs.read_text()
-    for old, new in edits.items():
-        assert text.count(old) == 1, old
-        text = text.replace(old, new)
-    jobs.write_text(text)
-    return directory
 
 
 def check_before_deploy(running, safe, breaking):
@@ -242,4 +229,4 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
         unanswered = estimated[question.partition("/")[0]] if question in killed else 0
         assert Decimal(page["cost"]) == provider.price_of_answers(question) + unanswered
         steps = [step["name"] for step in page["steps"] if step["state"] == "succeeded" and step["kind"] != "wait"]
-        assert steps == ["load", "gpt-4o", "study", "gather:readers", "gpt-4o", "publish", "save"]
+        assert steps == ["load", "gpt-4o", "study", "gather:readers", "gpt-4o", "publish"]

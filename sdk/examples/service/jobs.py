@@ -2,14 +2,14 @@
 
 from collections.abc import AsyncIterable
 
-from pydantic_ai import Agent, ModelMessage, ModelRequest, ModelResponse, TextPart
+from pydantic_ai import Agent, ModelMessage, ModelRequest, ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.openai import OpenAIResponsesModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 import runstate
 
 from . import store
-from .store import ChatMessage
+from .store import ChatMessage, Draft
 
 meter = runstate.llm.Meter(
     "research",
@@ -53,16 +53,32 @@ async def load(message: ChatMessage) -> list[tuple[str, str | None]]:
 
 
 @runstate.step
-async def save(message: ChatMessage, draft: str, report: str) -> None:
-    store.set_reply(message, draft, report)
+async def save(message: ChatMessage, draft: Draft) -> None:
+    store.set_reply(message, draft, "")
 
 
 @runstate.step
-async def publish(report: str) -> None:
+async def publish(message: ChatMessage, draft: Draft, report: str) -> None:
+    """Store both the start and the end, because a turn can be stopped or fail between them."""
+    store.begin_publishing(message, report)
     print(f"publishing {report!r}")  # stands for an API; give it context().key as an idempotency key
+    store.set_reply(message, draft, report)
 
 
-async def write_draft(message: ChatMessage) -> str:
+def notes_in(messages: list[ModelMessage]) -> list[list[tuple[str, str]]]:
+    """Return the readers' notes for the transcript, which outlasts the turn's stream."""
+    calls = {}
+    notes = []
+    for part in (part for message in messages for part in message.parts):
+        match part:
+            case ToolCallPart():
+                calls[part.tool_call_id] = part
+            case ToolReturnPart(content=list(texts)):
+                notes.append(list(zip(calls[part.tool_call_id].args_as_dict()["topics"], texts, strict=True)))
+    return notes
+
+
+async def write_draft(message: ChatMessage) -> Draft:
     with runstate.part("message") as write:  # tells the page which message the following text answers
         write(message.id)
     history: list[ModelMessage] = []
@@ -70,21 +86,19 @@ async def write_draft(message: ChatMessage) -> str:
         history.append(ModelRequest.user_text_prompt(text))
         if reply:
             history.append(ModelResponse([TextPart(reply)]))
-    return (await writer.run(message.text, message_history=history, event_stream_handler=word_by_word)).output
+    result = await writer.run(message.text, message_history=history, event_stream_handler=word_by_word)
+    return Draft(text=result.output, notes=notes_in(result.new_messages()))
 
 
 async def review(draft: str) -> str:
-    """Ask a person to approve the draft. Return the published report, which is empty after a rejection."""
+    """Ask a person to approve the draft. Return the report to publish, which is empty after a rejection."""
     match await runstate.aask({"text": draft}):  # frees the worker, for days if need be
         case {"text": str(edited)}:  # from the service's page
-            report = edited
+            return edited
         case True:  # from the console
-            report = draft
+            return draft
         case _:
-            report = ""
-    if report:
-        await publish(report)
-    return report
+            return ""
 
 
 @runstate.agent("research", stream={"tools": True})
@@ -93,8 +107,11 @@ async def research(message: ChatMessage) -> str:
     while True:
         draft = await write_draft(message)
         follow_up = await runstate.areceive("follow-up", timeout=0)
-        report = "" if follow_up else await review(draft)  # a follow-up makes the draft obsolete
-        await save(message, draft, report)
+        report = "" if follow_up else await review(draft.text)  # a follow-up makes the draft obsolete
+        if report:
+            await publish(message, draft, report)
+        else:
+            await save(message, draft)
         follow_up = follow_up or await runstate.areceive("follow-up", timeout=0, close=True)
         if not follow_up:
             await runstate.afinish()  # ends the request's run

@@ -1,5 +1,9 @@
-"""The service's own database, with a row for each message. On several machines, use a shared database instead."""
+"""The service's own database, with a row for each message. On several machines, use a shared database instead.
 
+A message gets its `report` when publishing begins, and its `draft` when its reply is final.
+"""
+
+import json
 import os
 import sqlite3
 from typing import NamedTuple
@@ -12,6 +16,7 @@ db.execute(
     "CREATE TABLE IF NOT EXISTS messages (customer, id, chat, text, run, job, draft, report, UNIQUE (customer, id))"
 )
 db.execute("CREATE INDEX IF NOT EXISTS by_chat ON messages (customer, chat)")
+db.execute("CREATE TABLE IF NOT EXISTS notes (customer, id, notes, UNIQUE (customer, id))")
 
 
 class ChatMessage(BaseModel):
@@ -21,6 +26,13 @@ class ChatMessage(BaseModel):
     text: str
     id: str = ""
     chat: str = ""
+
+
+class Draft(BaseModel):
+    """The lead's text. For each call of its tool, `notes` has the topics, each with what its reader has written."""
+
+    text: str
+    notes: list[list[tuple[str, str]]]
 
 
 class Turn(NamedTuple):
@@ -35,7 +47,8 @@ def get(customer: str, id: str) -> sqlite3.Row | None:
 
 
 def messages(customer: str, chat: str) -> list[sqlite3.Row]:
-    select = "SELECT * FROM messages WHERE customer = ? AND chat = ? ORDER BY rowid"
+    tables = "messages LEFT JOIN notes USING (customer, id)"
+    select = f"SELECT * FROM {tables} WHERE customer = ? AND chat = ? ORDER BY messages.rowid"
     return db.execute(select, (customer, chat)).fetchall()
 
 
@@ -69,6 +82,16 @@ def set_turn(message: ChatMessage, turn: Turn) -> None:
     db.execute(update, (turn.run, turn.job, message.customer, message.id))
 
 
-def set_reply(message: ChatMessage, draft: str, report: str) -> None:
+def begin_publishing(message: ChatMessage, report: str) -> None:
+    db.execute("UPDATE messages SET report = ? WHERE customer = ? AND id = ?", (report, message.customer, message.id))
+
+
+def is_publishing(customer: str, run: str) -> bool:
+    select = "SELECT 1 FROM messages WHERE customer = ? AND run = ? AND report NOT NULL AND draft IS NULL"
+    return db.execute(select, (customer, run)).fetchone() is not None
+
+
+def set_reply(message: ChatMessage, draft: Draft, report: str) -> None:
+    db.execute("REPLACE INTO notes VALUES (?, ?, ?)", (message.customer, message.id, json.dumps(draft.notes)))
     update = "UPDATE messages SET draft = ?, report = ? WHERE customer = ? AND id = ?"
-    db.execute(update, (draft, report, message.customer, message.id))
+    db.execute(update, (draft.text, report, message.customer, message.id))

@@ -1,5 +1,7 @@
 """The service's front end. Run it with `uvicorn service.web:app`."""
 
+import json
+import sqlite3
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -44,7 +46,7 @@ async def offer(turn: store.Turn, message: ChatMessage) -> bool:
 
 @app.put(REQUEST, status_code=202)
 async def submit(
-    customer: str, id: str, text: Annotated[str, Body(embed=True, max_length=2000)], chat: str = ""
+    customer: str, id: str, text: Annotated[str, Body(embed=True, max_length=2000, pattern=r"\S")], chat: str = ""
 ) -> None:
     row = store.add(ChatMessage(customer=customer, text=text, id=id, chat=chat or id))
     message = ChatMessage(**row)
@@ -93,14 +95,40 @@ async def approve(
 
 
 @app.delete(REQUEST, status_code=202)
-async def cancel(found: Found) -> None:
+async def cancel(customer: str, found: Found) -> None:
+    if store.is_publishing(customer, found.run_id) and (await found.job.astatus()).state != "failed":
+        raise HTTPException(409, "It is too late to stop, because the report is being published.")
     await runstate.run(id=found.run_id).astop()
+
+
+def explain(error: runstate.TaskFailedError) -> str:
+    return CAPS.get(error.budget, "Something went wrong.").format(key=error.key)
+
+
+async def show_message(row: sqlite3.Row) -> dict[str, Any]:
+    """Until a message has its reply, add the state of its job. Each retry of that job has a new `generation`."""
+    view = {**row, "notes": json.loads(row["notes"] or "[]")}
+    if row["job"] is None or row["draft"] is not None:
+        return view
+    job = research.job(row["job"], within=chat_run(row["customer"], row["chat"]))
+    try:
+        status = await job.astatus()
+        view |= {"state": status.state, "generation": status.id}
+        if status.state == "failed":
+            await job.aresult(timeout=0)
+    except runstate.TaskFailedError as error:
+        view["failure"] = explain(error)
+    except runstate.TimeoutError:  # it has just been retried
+        view["state"] = "waiting"
+    except runstate.NotFoundError:
+        view["state"] = "deleted"
+    return view
 
 
 @app.get("/customers/{customer}/chats/{chat}")
 async def show_chat(customer: str, chat: str) -> dict[str, Any]:
     run = chat_run(customer, chat)
-    messages = [dict(row) for row in store.messages(customer, chat)]
+    messages = [await show_message(row) for row in store.messages(customer, chat)]
     cost = await run.aspent("per-customer") if messages else 0  # a chat gets its run with its first message
     view = {"messages": messages, "cost": str(cost)}
     if cost:
@@ -122,7 +150,7 @@ async def show(found: Found) -> dict[str, Any]:
     except runstate.StoppedError:
         return {**view, "error": "The request was cancelled."}
     except runstate.TaskFailedError as error:
-        return {**view, "failure": CAPS.get(error.budget, "Something went wrong.").format(key=error.key)}
+        return {**view, "failure": explain(error)}
 
 
 @app.post("/customers/{customer}/retry", status_code=202)  # call it after a top-up
