@@ -25,6 +25,7 @@ from ops.docgen.pages import DOCS
 from runstate_cluster.backup.format import Reader
 from runstate_statemachine import registry
 from runstate_statemachine.core.declarations import QUERIES, Access
+from tests.api.support import cli
 from tests.console.screen import browser_path, launch, screen
 from tests.frameworks.chat_service import PAGE_CHARACTERS, ChatService
 from tests.integration.support.doc_examples import blocks
@@ -221,9 +222,57 @@ def test_page_streams_a_chat_through_reloads_a_lost_connection_a_kill_a_question
         say("Porto")
         shows("Porto", "read_pagePorto")
         tab.button("Stop").click()
-        shows("Porto", "read_pagePortocancelled")
+        shows("Porto", "read_page has finishedPortocancelled")
         page.reload()
-        shows("Porto", "read_pagePortocancelled")
+        shows("Porto", "read_page has finishedPortocancelled")
+
+
+@pytest.mark.skipif(browser_path() is None, reason="no Chromium here; on Debian: apt-get install chromium")
+@pytest.mark.skipif(not node_sdk.has_node(), reason=f"the TypeScript SDK is not tested: {node_sdk.node_problem()}")
+def test_page_keeps_unsent_text_orders_a_message_after_stop_and_notices_a_retry(memory, tmp_path):
+    with (
+        ChatService("ts", memory.environ(), tmp_path) as service,
+        sync_playwright() as playwright,
+        closing(launch(playwright)) as browser,
+        screen(browser, service.serve_page()) as tab,
+    ):
+        page = tab.page
+        box = page.get_by_role("textbox")
+        articles = page.get_by_role("article")
+        tab.accepted += ["net::ERR_"]
+        page.set_extra_http_headers({"X-Customer": "acme"})
+        page.goto(tab.url)
+        expect(page.locator("footer")).to_have_text("$0.00")
+        assert (
+            page.request.post(
+                f"{tab.url}/api/chat/trip/messages", data={"id": "1", "text": " "}, headers={"X-Customer": "acme"}
+            ).status
+            == 400
+        )
+        page.route("**/messages", lambda route: route.abort(), times=1)
+        box.fill("Fly")
+        tab.button("Send").click()
+        expect(page.get_by_role("status")).not_to_be_empty()
+        page.reload()
+        expect(box).to_have_value("Fly")
+
+        tab.button("Send").click()
+        expect(tab.button("Approve")).to_be_visible()
+        tab.button("Stop").click()
+        stopped = ["Fly", "book has no result, but may have runcancelled"]
+        expect(articles).to_have_text(stopped)
+        job_id = service.db["last_job"]('["acme","trip"]')
+        assert cli.run(tmp_path, "retry", job_id, environ=service.environ).status == 0
+        expect(tab.button("Approve")).to_be_visible()
+
+        stops = []
+        page.route("**/stop", lambda route: stops.append(route))
+        tab.button("Stop").click()
+        box.fill("Porto")
+        tab.button("Send").click()
+        expect(tab.button("Send")).to_be_disabled()
+        stops[0].continue_()
+        expect(articles).to_have_text([*stopped, "Porto", re.compile(r"Porto$")])
 
 
 def places_with_secret(service, cluster, ids):

@@ -19,6 +19,7 @@ def customer_run(customer: str) -> runstate.Runstate:
 
 def offer(job: runstate.Job[str], message: dict[str, Any]) -> bool:
     """Give a message to the previous turn. If that has been stopped or has failed, save what it has done."""
+    stored_id = job.id  # the handle takes a new ID when it finds that the job has been retried
     if job.offer("follow-up", message, key=str(message["number"])):
         for question in job.questions():  # the message must not wait for an answer
             with suppress(runstate.ConflictError):
@@ -27,7 +28,7 @@ def offer(job: runstate.Job[str], message: dict[str, Any]) -> bool:
     if (state := job.status().state) in ("cancelled", "failed"):
         parts = {piece.part: piece for piece in job.stream(tools=True, wait=False)}
         tools = [[piece.name, piece.data] for piece in parts.values() if piece.kind.startswith("tool") and piece.data]
-        db.set_ending(job.id, state, f"{NOTE} {json.dumps(tools)}" if tools else None)
+        db.set_ending(stored_id, state, f"{NOTE} {json.dumps(tools)}" if tools else None)
     return False
 
 

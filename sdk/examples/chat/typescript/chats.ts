@@ -13,6 +13,7 @@ const ignore = (type: new (...args: never[]) => Error) => (error: unknown) =>
 
 /** Gives a message to the previous turn. If that has been stopped or has failed, saves what it has done. */
 async function offer(job: Job, message: { number: number }): Promise<boolean> {
+  const storedId = job.id; // the handle takes a new ID when it finds that the job has been retried
   if (await job.offer('follow-up', message, { key: String(message.number) })) {
     // The message must not wait for an answer.
     for (const question of await job.questions()) await question.answer(false).catch(ignore(ConflictError));
@@ -24,9 +25,20 @@ async function offer(job: Job, message: { number: number }): Promise<boolean> {
     for await (const piece of job.stream({ tools: true, wait: false })) parts.set(piece.part, piece);
     const tools = [...parts.values()].filter(({ kind, data }) => kind.startsWith('tool') && data);
     const note = `${NOTE} ${JSON.stringify(tools.map(({ name, data }) => [name, data]))}`;
-    await db.setEnding(job.id, state, tools.length > 0 ? note : null);
+    await db.setEnding(storedId, state, tools.length > 0 ? note : null);
   }
   return false;
+}
+
+/** Returns the tool calls that `offer` has saved in a note, as parts of a message for `useChat`. */
+export function toolsIn(note: string | null): object[] {
+  const tools: [name: string, { id: string; result?: string }][] = note ? JSON.parse(note.slice(NOTE.length)) : [];
+  const parts = new Map<string, object>();
+  for (const [name, { id, result }] of tools) {
+    const state = result === undefined ? 'input-available' : 'output-available';
+    parts.set(id, { type: `tool-${name}`, toolCallId: id, state, output: result });
+  }
+  return [...parts.values()];
 }
 
 /** Returns the ID of the job that answers a message. */

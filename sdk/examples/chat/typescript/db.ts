@@ -5,7 +5,14 @@
 
 import { DatabaseSync, type SQLInputValue } from 'node:sqlite';
 
-type Row = [id: string, text: string, job: string | null, reply: string | null];
+type Row = [
+  id: string,
+  text: string,
+  job: string | null,
+  reply: string | null,
+  state: string | null,
+  note: string | null,
+];
 type Message = { role: 'user' | 'assistant'; content: string };
 
 function query<T>(sql: string, ...values: SQLInputValue[]): T[] {
@@ -40,7 +47,7 @@ export async function lastJob(chat: string): Promise<string | null> {
 }
 
 export async function rows(chat: string): Promise<Row[]> {
-  return query<Row>('SELECT id, text, job, reply FROM messages WHERE chat = ? ORDER BY rowid', chat);
+  return query<Row>('SELECT id, text, job, reply, state, note FROM messages WHERE chat = ? ORDER BY rowid', chat);
 }
 
 /** Returns the last 20 rows before a message, in the model's format, without the text that a turn has failed on. */

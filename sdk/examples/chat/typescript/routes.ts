@@ -3,7 +3,7 @@
 import { Hono } from 'hono';
 import { ConflictError, NotFoundError, sse, SSE_HEADERS } from 'runstate-cluster-sdk';
 import { answer } from './assistant.ts';
-import { cost, customerRun, post, stop } from './chats.ts';
+import { cost, customerRun, post, stop, toolsIn } from './chats.ts';
 import * as db from './db.ts';
 
 export const app = new Hono<{ Variables: { customer: string; chat: string } }>().basePath('/api/chat/:id');
@@ -25,18 +25,22 @@ app.use(async (c, next) => {
 app.get('/messages', async (c) => {
   const rows = await db.rows(c.var.chat);
   const [, , lastJob, lastReply] = rows.at(-1) ?? [];
-  const end = { type: 'data-end', data: { state: 'succeeded' } };
+  const end = (state: string) => ({ type: 'data-end', data: { state } });
   const messages = [];
-  for (const [id, text, job, reply] of rows) {
+  for (const [id, text, job, reply, state, note] of rows) {
     messages.push({ id, role: 'user', parts: [{ type: 'text', text }] });
-    if (reply === null || (job === lastJob && lastReply === null)) continue; // the stream has an unfinished turn
-    messages.push({ id: `${id}-reply`, role: 'assistant', parts: [{ type: 'text', text: reply }, end] });
+    if (job !== null && job === lastJob && lastReply === null) continue; // the stream has an unfinished turn
+    const response = { id: `${id}-reply`, role: 'assistant' };
+    if (reply !== null) messages.push({ ...response, parts: [{ type: 'text', text: reply }, end('succeeded')] });
+    else if (job === null) messages.push({ ...response, parts: [end('not sent')] });
+    else if (state !== null) messages.push({ ...response, parts: [...toolsIn(note), end(state)] });
   }
   return c.json(messages);
 });
 
 app.post('/messages', async (c) => {
   const { id, text } = await c.req.json<{ id: string; text: string }>();
+  if (!text.trim()) return c.body(null, 400);
   return c.json(await post(c.var.customer, c.var.chat, id, text));
 });
 
@@ -46,6 +50,12 @@ app.get('/stream', async (c) => {
   const job = answer.job(jobId, { within: customerRun(c.var.customer) });
   const body = sse(job, { format: 'ai-sdk', status: true, signal: closing.signal });
   return new Response(body, { headers: { ...SSE_HEADERS, connection: 'close' } });
+});
+
+app.get('/state', async (c) => {
+  const jobId = await db.lastJob(c.var.chat);
+  const job = jobId && answer.job(jobId, { within: customerRun(c.var.customer) });
+  return c.json(job ? (await job.status()).state : null);
 });
 
 app.post('/stop', async (c) => {
