@@ -57,7 +57,7 @@ SECTIONS = {
         "DeadlockError NonRetryableError DivergedError is_runstate_error map_error"
     ),
     "Test server": "Server server",
-    "Fake job": "job FakeJob EmittedEvent",
+    "Fake job": "job FakeJob EmittedEvent failure",
     "Offline replay": "ReplayedJob SentRequest MissingRequest replay areplay",
 }
 # Members that only the SDK itself uses, although their names have no underscore.
@@ -172,7 +172,7 @@ def _fields(cls: Any) -> list[str]:
         return []
     owners = [base for base in reversed(cls.__mro__) if base is not object]
     types = {name: type_ for owner in owners for name, type_ in inspect.get_annotations(owner).items()}
-    return [f"{name}: {getattr(type_, '__forward_arg__', type_)}" for name, type_ in types.items()]
+    return [f"{name}: {getattr(type_, '__forward_arg__', type_)}" for name, type_ in types.items() if name[0] != "_"]
 
 
 def _function(name: str, function: Callable[..., Any], level: int) -> list[str]:

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class BudgetContext(RunContext):
-    """The value of a `with runstate.budget(...)` block: its `RunContext`, with a method to report its cost."""
+    """The `RunContext` that `with runstate.budget(...)` yields. It has a method to report the block's cost."""
 
     _bill: Bill = field(kw_only=True, repr=False, compare=False)
 

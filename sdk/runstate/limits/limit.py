@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class LimitContext(RunContext):
-    """The value of a `with runstate.limit(...)` block: its `RunContext`, with a method to report the units it used."""
+    """The `RunContext` that `with runstate.limit(...)` yields. It has a method to report the units used."""
 
     _bill: Bill | None = field(kw_only=True, repr=False, compare=False)
 

@@ -1,6 +1,7 @@
-"""Each space has an ordered event log that records state changes, such as an acquired claim or a failed task.
+"""Each space has an ordered log of events, which records changes such as an acquired claim or a failed job.
 
-The manual's "Event types" page lists the cluster's types. Each of them has a dot, and no type from `emit` has one.
+Use `rs.events` to read the log of the whole space, and `runstate.events()` to follow one run. The types of the
+cluster's own events contain a dot, as in `task.failed`, and the types from `emit` never do.
 
 To resume after a restart, store the `cursor` of the last event that you processed and pass it to `watch`. This works as
 long as the cluster retains the events that follow it.

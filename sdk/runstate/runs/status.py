@@ -1,4 +1,4 @@
-"""A run's status and the diagnostics show which workers hold leases, which clients are waiting, and why.
+"""Use `rs.diagnostics` to find out which workers hold leases, which clients are waiting, and why.
 
 The results are for monitoring and debugging. They can be out of date when they arrive, so do not use them to
 coordinate.

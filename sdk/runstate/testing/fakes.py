@@ -1,4 +1,8 @@
-"""Stand-ins for unit tests without a cluster: a durable job to call a tool in, and a `Failure` to call a hook with."""
+"""You can test a tool, a step or a failure hook without a cluster.
+
+`runstate.testing.job` runs a block as if it were the handler of a durable job, with the answers and messages that you
+give it. `runstate.testing.failure` creates the argument of a hook.
+"""
 
 from __future__ import annotations
 
