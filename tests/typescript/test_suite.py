@@ -94,5 +94,7 @@ def run(files: list[Path], log: Path) -> None:
         node.wait()
     if failure:
         # A run that has finished repeats its failures at the end. The hundreds of passed tests would bury them.
-        report = log.read_text(errors="replace").rpartition("failing tests:")[2]
-        pytest.fail(f"node --test {failure}:\n{report}", pytrace=False)
+        progress, _, failures = log.read_text(errors="replace").rpartition("failing tests:")
+        # An error that outlives its test, or a crash, is reported only where it happens.
+        stray = [line for line in progress.splitlines() if not line.lstrip().startswith(("✔", "▶"))]
+        pytest.fail("\n".join([f"node --test {failure}:", *stray, failures]), pytrace=False)
