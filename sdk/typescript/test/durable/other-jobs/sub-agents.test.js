@@ -451,9 +451,13 @@ describe('a lead', { concurrency: true }, () => {
     }
   }
 
-  const holds = (scene, begin) => () => (begin(), warned(scene, 'cannot pause, because its code holds'));
+  const holds = (scene, begin) => async () => {
+    begin();
+    await warned(scene, 'cannot pause, because its code holds');
+    await scene.act('done'); // here, because the job may pause as soon as the release has begun
+  };
   const OTHER_WORK = {
-    step: (scene, begin) => (begin(), scene.work('search', 2000)),
+    step: (scene, begin) => (begin(), scene.work('search', 2000).then(() => scene.act('done'))),
     slot: (scene, begin) => scene.rs.slots('gpu', holds(scene, begin), { max: 1 })(),
     budget: (scene, begin) => scene.rs.budget('tools', holds(scene, begin), { limit: '1', reserve: '0.0004' })(),
   };
@@ -461,11 +465,7 @@ describe('a lead', { concurrency: true }, () => {
     test(`pauses only after a parallel ${what}`, async (scene) => {
       const { queue } = subAgents(scene);
       const begun = deferred(); // a job can pause while it still waits for a slot or a budget
-      const lead = () =>
-        Promise.all([
-          begun.promise.then(() => queue('slow')),
-          work(scene, begun.resolve).then(() => scene.act('done')),
-        ]);
+      const lead = () => Promise.all([begun.promise.then(() => queue('slow')), work(scene, begun.resolve)]);
       await serve(scene, lead, { pauseAfter: 0.5 });
       await paused(scene);
       assert.deepEqual(scene.effects, ['done']);
