@@ -80,7 +80,7 @@ export class Runstate implements AsyncDisposable {
    * Concurrent callers wait for the one that runs the function. If that process dies, another caller runs it again, so
    * make its side effects idempotent. The arguments and the result must be JSON. A result over 64 KiB needs a
    * `payloadStore`. `this` and captured variables are not part of the key: if the result depends on them, pass `key`.
-   * Without it, a second closure of one function is refused.
+   * Without it, a second closure of one function is refused, and so is a method's call on a second object.
    *
    * A call throws the function's own error, and `OnceFailedError` once all attempts have failed. A
    * `NonRetryableError`, or a result that cannot be stored, uses them all.

@@ -44,6 +44,28 @@ _PRIMITIVES = frozenset((str, int, float, bool, type(None)))
 _SCALARS = (*SCALARS, bytearray, time, timedelta)
 _FUNCTIONS = (FunctionType, MethodType, partial)
 
+# The attributes that tell the SDK's objects apart, by class. The others can change when the same work runs again.
+_IDENTITIES = {
+    "AllowanceRef": ("scope_id", "_quota"),
+    "BarrierHandle": ("id",),
+    "Blocking": ("_handle",),
+    "BudgetRef": ("scope_id", "name"),
+    "BudgetReservation": ("id",),
+    "ClaimRef": ("scope_id", "key"),
+    "Config": (),
+    "DeliveryView": ("id",),
+    "GroupHandle": ("id",),
+    "Job": ("_first_id",),
+    "MailboxRef": ("scope_id", "_name", "_id"),
+    "PoolRef": ("scope_id", "_pool"),
+    "Queue": ("name",),
+    "Row": ("input", "job"),
+    "RunContext": (),
+    "ScopeHandle": ("id",),
+    "TaskTicket": ("id",),
+    "TimerHandle": ("id",),
+}
+
 
 class Fingerprint(NamedTuple):
     """Digests of a call. They are stored, so a change to how `call`, `function` or `imports` is computed repeats work.
@@ -52,8 +74,8 @@ class Fingerprint(NamedTuple):
     empty under an explicit `name=`, which shares with any function.
 
     If the arguments hold enums or other values that JSON lacks, `state` continues with two more digests, separated by
-    commas: of those values, and of their classes. Each is compared only if both calls have it, so a result that was
-    stored without them is still found.
+    commas: of those values, and of their classes. If the key leaves out `self`, the digest of its class comes last.
+    Each is compared only if both calls have it, so a result that was stored without them is still found.
     """
 
     call: str
@@ -128,13 +150,16 @@ def fingerprint(
     if definition is None:
         return Fingerprint(call, state=values)
     classes = f",{_digest([*map(full_name, typed.classes)])}" if values else ""
+    owner = None if receiver is None else full_name(receiver)
+    if owner is not None:
+        classes += f",{_digest(owner)}"
     return Fingerprint(
         call,
         _digest([definition.name, *map(full_name, records.classes)], 16),
         ",".join(map(_digest, definition.imports)),
         _digest(definition.directory),
         _digest(definition.code),
-        _digest([definition.state, None if receiver is None else full_name(receiver)]) + values + classes,
+        _digest([definition.state, owner]) + values + classes,
     )
 
 
@@ -288,10 +313,10 @@ class _CaptureReader(DataReader):
 
         fields = []
         for name, value in captured(function).items():
-            if not is_setting(name, value) or type(value).__module__.startswith("runstate."):
+            if not is_setting(name, value):
                 continue
             is_data = issubclass(type(value), (type, tuple, list, dict, *_FUNCTIONS, *_SCALARS))
-            if not is_data and (own := attributes(value)):
+            if not (is_data or _is_of_sdk(type(value))) and (own := attributes(value)):
                 fields += [(f"{name}.{each}", own[each]) for each in own if is_setting(each, own[each])]
             else:
                 fields.append((name, value))
@@ -304,7 +329,14 @@ class _CaptureReader(DataReader):
             inner, _, _ = unwrap(value)
             name = full_name(inner if hasattr(inner, "__qualname__") else type(inner))
             return _combine("function", [name, self.digest_captured(value)])
+        for kind in filter(_is_of_sdk, type(value).__mro__):
+            if (names := _IDENTITIES.get(kind.__name__)) is not None:
+                return self._digest_fields("handle", enumerate(getattr(value, name) for name in names))
         return super()._digest_object(value)
+
+
+def _is_of_sdk(kind: type) -> bool:
+    return kind.__module__.startswith("runstate.")
 
 
 def captured(function: Callable[..., Any]) -> dict[str, Any]:
@@ -312,6 +344,8 @@ def captured(function: Callable[..., Any]) -> dict[str, Any]:
     inner, receivers, bound = unwrap(function)
     if not hasattr(inner, "__qualname__"):  # an object with `__call__`
         receivers.append(inner)
+    elif inspect.isbuiltin(inner) and not inspect.ismodule(inner.__self__):  # a method such as a dictionary's `get`
+        receivers.append(inner.__self__)
     variables = closure(inner) if inspect.isfunction(inner) else {}
     variables.pop(getattr(inner, "__name__", ""), None)  # a recursive function, or its earlier definition
     return variables | {str(position): each for position, each in enumerate([*receivers, *bound])}

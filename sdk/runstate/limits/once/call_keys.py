@@ -16,9 +16,6 @@ from runstate._core.work.job_context import JOB
 from runstate.errors import ConfigError
 from runstate.limits.once import frameworks
 
-_OTHER_STATE = "the same function, bound to another class or to other values"
-_NAMESAKE = "a function with a different body, in a file of the same name in another directory"
-
 
 class KeyMaker:
     """Computes the keys of one function's calls."""
@@ -150,7 +147,7 @@ class KeyMaker:
         if self._captured and not is_old:
             text = extend_key(text, self._captured)
         call = fingerprint(self.name, self._definition, args, kwargs, receiver)
-        return CallKey(self.name, text, call, shares_states=is_old or receiver is not None)
+        return CallKey(self.name, text, call, shares_states=is_old)
 
     def _class(self, args: tuple[Any, ...]) -> type | None:
         """Return the class on which a method was called."""
@@ -220,17 +217,16 @@ class CallKey:
                     stacklevel=1,
                 )
             return
-        has_other_state = self._call.has_other_state(other)
-        if has_other_state and not self._shares_states:
+        if self._call.has_other_state(other) and not self._shares_states:
             self.text = extend_key(self.text, self._call.state)
             self.fingerprint = self._call.text
             return
         self.fingerprint = stored
-        if has_other_state or self._call.is_namesake(other):
-            doubt = _OTHER_STATE if has_other_state else _NAMESAKE
+        if self._call.is_namesake(other):
             warnings.warn(
-                f"once: {self._name!r} shares its result with {doubt}. If they do different work, give each its own "
-                f"name=. If they are meant to share, pass name={self._name!r}.",
+                f"once: {self._name!r} shares its result with a function with a different body, in a file of the same "
+                "name in another directory. If they do different work, give each its own name=. If they are meant to "
+                f"share, pass name={self._name!r}.",
                 stacklevel=1,  # the caller's frames are in another thread
             )
 

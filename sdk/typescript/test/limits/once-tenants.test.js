@@ -78,6 +78,25 @@ it('refuses a second closure under one name, unless a key or another run tells t
   }
 });
 
+it('refuses a method on a second object, unless the function does not use that object', async (t) => {
+  const { rs } = await startClient(t);
+  const methods = {
+    invoices: rs.once(
+      function (month) {
+        return `${month} of ${this.tenant}`;
+      },
+      { name },
+    ),
+    weather: rs.once((month) => `this ${month}`, { name: 'weather' }),
+  };
+  const [acme, globex] = ['acme', 'globex'].map((tenant) => ({ tenant, ...methods }));
+  assert.equal(await acme.invoices('May'), 'May of acme');
+  await assert.rejects(globex.invoices('May'), { name: 'ConfigError', message: /called on a second object/ });
+  assert.equal(await acme.invoices('June'), 'June of acme');
+  assert.equal(await use(rs.child('customer', { key: 'globex' }), () => globex.invoices('May')), 'May of globex');
+  assert.deepEqual([await acme.weather('May'), await globex.weather('May')], ['this May', 'this May']);
+});
+
 it('accepts the function of a script that was loaded again', async (t) => {
   const { rs } = await startClient(t);
   const load = (version) =>

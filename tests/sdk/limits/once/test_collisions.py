@@ -110,8 +110,7 @@ def test_inherited_methods_differ_by_the_class_of_the_receiver(rs: Runstate) -> 
     writer, critic = (type(name, (Agent,), {})() for name in ("Writer", "Critic"))
     assert [writer.decorated(), critic.decorated()] == ["Writer", "Critic"]
     assert [rs.once(writer.role)(), rs.once(critic.role)()] == ["Writer", "Critic"]
-    with pytest.warns(UserWarning, match="name='role'"):
-        assert [writer.keyed(), critic.keyed()] == ["Writer", "Writer"]
+    assert [writer.keyed(), critic.keyed()] == ["Writer", "Critic"]
 
 
 class Account:

@@ -55,7 +55,7 @@ def test_forget_needs_no_ignored_argument(client: Runstate) -> None:
         research.forget("acme")
 
 
-def test_ignoring_self_warns_when_classes_differ(client: Runstate) -> None:
+def test_ignoring_self_shares_only_within_a_class(client: Runstate) -> None:
     class Agent:
         @client.once(ignore=["self"])
         def research(self, company):
@@ -65,8 +65,18 @@ def test_ignoring_self_warns_when_classes_differ(client: Runstate) -> None:
         pass
 
     assert Agent().research("acme") == Agent().research("acme") == "Agent"
-    with pytest.warns(UserWarning, match="shares its result"):
-        assert Critic().research("acme") == "Agent"
+    assert Critic().research("acme") == "Critic"
+
+
+def test_ignoring_self_keeps_classes_apart_after_an_edit(client: Runstate) -> None:
+    def roles(source):
+        namespace = {"__name__": "agents"}
+        exec(source, namespace)
+        base = type("Agent", (), {"role": client.once(namespace["role"], ignore="self")})
+        return [type(name, (base,), {})().role() for name in ("Writer", "Critic")]
+
+    assert roles("def role(self): return type(self).__name__") == ["Writer", "Critic"]
+    assert roles("def role(self): return 'edited'") == ["Writer", "Critic"]
 
 
 @pytest.mark.parametrize(

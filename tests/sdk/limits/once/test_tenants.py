@@ -13,6 +13,7 @@ import runstate
 from runstate import ConfigError, Runstate
 from runstate._core.identity.fingerprints import digest_captured
 from runstate._core.identity.keys import work_key
+from runstate._core.runtime.signals import Flag
 from runstate.durable.history.upcast import Origin
 from tests.sdk.durable.scene import Scene
 from tests.sdk.limits.once.test_once_ignore import RunContext, live
@@ -142,11 +143,39 @@ def with_a_history(tenant):
         (through_a_helper, Account),
         (with_a_history, str),
         (lambda tenant: functools.partial(max, tenant), large),
+        (lambda settings: settings.get, large),
     ],
 )
 def test_all_plain_values_that_a_function_holds_count(define, hold) -> None:
     assert digest_captured(define(hold("acme"))) == digest_captured(define(hold("acme")))
     assert digest_captured(define(hold("acme"))) != digest_captured(define(hold("globex")))
+
+
+def test_the_handles_that_a_function_holds_count(client: Runstate, name: str) -> None:
+    scope = client.scopes.create()
+    queues = [client.queue(f"{name} {tenant}") for tenant in ("acme", "globex")]
+    jobs = [queue.send("May") for queue in queues]
+    refs = (scope.mailbox, scope.claim, scope.pool, scope.quota, scope.budget)
+    tickets = [scope.mailbox(queue.name).submit({}, key=queue.name) for queue in queues]
+    pairs = [
+        [job.result for job in jobs],
+        [ticket.result for ticket in tickets],
+        *([tool_for(each) for each in pair] for pair in (queues, jobs, [[job] for job in jobs])),
+        *([tool_for(ref(tenant)) for tenant in ("acme", "globex")] for ref in refs),
+    ]
+    for first, second in pairs:
+        assert digest_captured(first) != digest_captured(second)
+    assert digest_captured(queues[0].job(jobs[0].id).result) == digest_captured(jobs[0].result)
+
+
+def test_the_records_of_the_sdk_count_without_what_changes_in_a_rerun() -> None:
+    def digest(record):
+        return digest_captured(tool_for(record))
+
+    assert digest(runstate.ToolCall("pay", "acme")) != digest(runstate.ToolCall("pay", "globex"))
+    assert digest(runstate.Row(0, "acme")) == digest(runstate.Row(7, "acme", reused=True))
+    assert digest(runstate.Row(0, "acme")) != digest(runstate.Row(0, "globex"))
+    assert digest(runstate.RunContext(runstate.RunInfo("scp_1", "default"), Flag(), attempt=2)) == ""
 
 
 def test_a_closure_counts_with_a_key_but_not_with_a_name(client: Runstate) -> None:

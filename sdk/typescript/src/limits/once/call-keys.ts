@@ -1,4 +1,4 @@
-/** What a `once` result can depend on besides its arguments: a tool's context, and the variables of a closure. */
+/** What a `once` result can depend on besides its arguments: a tool's context, `this`, and the variables of a closure. */
 
 import { getCallSites } from 'node:util';
 import { canonicalJson, hashArguments } from '../../core/identity/keys.js';
@@ -46,7 +46,8 @@ export function contextData(args: readonly unknown[]): ContextData {
 
 /** One call of `once`. */
 export interface Definition {
-  fn: WeakRef<AnyFunction>;
+  /** The function, or the object on which it is called. */
+  fn: WeakRef<object>;
   /** A hash of the function's source. */
   source: string;
   /** The load of the script that has made the call. */
@@ -62,7 +63,7 @@ export function define(fn: AnyFunction): Definition {
   const inner = unwrap(fn);
   const job = currentJob();
   const sites = getCallSites(8, { sourceMap: false });
-  const sdk = sites[0]!.scriptName.replace(/verbs[/\\]once-keys\.js$/, ''); // its directory, or the bundle that has it
+  const sdk = sites[0]!.scriptName; // the bundle that has it
   const site = sites.find(({ scriptName }) => !scriptName.startsWith(sdk));
   return {
     fn: new WeakRef(inner),
@@ -72,6 +73,18 @@ export function define(fn: AnyFunction): Definition {
     jobId: job?.originId,
     attempt: job && new WeakRef(job),
   };
+}
+
+/** Returns whether a function uses the object on which it is called. An arrow function captures its `this` instead. */
+export function usesThis(fn: AnyFunction): boolean {
+  const source = Function.prototype.toString.call(unwrap(fn));
+  return /\bthis\b/.test(source) && !/^(async\s*)?(\(|[\w$]+\s*=>)/.test(source);
+}
+
+/** Describes a method's call as if the caller had just bound the method to its object. */
+export function boundTo(definition: Definition, receiver: object): Definition {
+  const job = currentJob();
+  return { ...definition, fn: new WeakRef(receiver), jobId: job?.originId, attempt: job && new WeakRef(job) };
 }
 
 /** Returns whether a function with the same source takes the place of an earlier one, and so captures nothing new. */

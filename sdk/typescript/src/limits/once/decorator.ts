@@ -43,7 +43,7 @@ import { checkOnce } from '../../runs/owners.js';
 import { BATCH_KEY, currentRun, followsUse, type Run, usedRun } from '../../runs/run.js';
 import type { Begun, CallHooks, Stage } from '../calls/hooks.js';
 import { checkFunction, keyArguments, splitSignal, wrap } from '../calls/wrapper.js';
-import { type ContextData, contextData, define, isSecondClosure } from './call-keys.js';
+import { boundTo, type ContextData, contextData, define, isSecondClosure, usesThis } from './call-keys.js';
 
 // A key that was stored at feature level 1 has a failure in place of each release. Its last error then says how many
 // failures do not count.
@@ -131,12 +131,22 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
   const dataOf = (args: unknown[]): ContextData | undefined => (coversMore() ? contextData(args) : undefined);
   const identify = (receiver: unknown, args: unknown[], data: ContextData | undefined): string =>
     key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments([...keyArguments(args), data?.plain]);
-  const checkCoverage = async (run: Run, { opaque }: ContextData, signal: AbortSignal | undefined): Promise<void> => {
+  const isMethod = usesThis(fn);
+  const checkCoverage = async (
+    run: Run,
+    receiver: unknown,
+    { opaque }: ContextData,
+    signal: AbortSignal | undefined,
+  ): Promise<void> => {
     const { id, key: runKey } = await run.info(signal);
     if (runKey != null && !runKey.startsWith(BATCH_KEY)) return;
     if (opaque !== undefined) throw refusal(name, `its context has ${opaque}, which its key cannot cover`);
     if (isSecondClosure(run.space.session, id, name, definition!)) {
       throw refusal(name, 'its function was created again, and its key cannot cover what each copy captures');
+    }
+    if (!isMethod || typeof receiver !== 'object' || receiver === null) return;
+    if (isSecondClosure(run.space.session, id, `${name} this`, boundTo(definition!, receiver))) {
+      throw refusal(name, 'it was called on a second object, and its key cannot cover `this`');
     }
   };
   const wrapper = wrap(home, fn, {
@@ -161,7 +171,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
       const fact = facts?.match(run.path, 'once', `${name}:${id}`);
       const keep = (sent: unknown): void => facts?.keep(fact!.call, sent);
       const callIn = async (scopeId: string, space: Space, signal: AbortSignal | undefined): Promise<OnceCall> => {
-        if (data !== undefined) await checkCoverage(run, data, signal);
+        if (data !== undefined) await checkCoverage(run, receiver, data, signal);
         return new OnceCall(
           space,
           call,
