@@ -14,7 +14,6 @@ from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 from runstate._core.identity.definitions import define
 from runstate._core.resources.declarations import check_attempts, lease_seconds, parse_ttl_ms
 from runstate._core.resources.lookup import Key
-from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.shutdown import Event, handle_shutdown_signals
 from runstate._core.runtime.threads import run_coroutine
 from runstate._core.runtime.worker_loop import share_loop
@@ -212,7 +211,7 @@ class QueueVerbs(Verbs):
         )
         patches.install()
         queue = OpenQueue(self._run, name, settings)
-        _warn_if_history_expires(queue)
+        _check_ttl_keeps_history(queue)
         return queue if handler is None else with_handler(queue, handler)
 
     @overload
@@ -392,13 +391,13 @@ def _with_defaults(given: _Options[Any]) -> _Options[Any]:
     return cast("_Options[Any]", _DEFAULTS | given)
 
 
-def _warn_if_history_expires(queue: Queue[Any, Any]) -> None:
+def _check_ttl_keeps_history(queue: Queue[Any, Any]) -> None:
     durable = queue.settings.durable
     ttl_ms = queue.settings.options.ttl
     if durable is not None and ttl_ms is not None and ttl_ms + KEPT_AFTER_TTL_MS < (durable.keep_ms or 0):
-        report_once(
-            f"queue {queue.name!r}: ttl= deletes each job with its history before keep_history= has passed. Omit ttl= "
-            "or make it at least as long."
+        raise ConfigError(
+            f"queue {queue.name!r}: ttl= would delete each job with its history before keep_history= has passed. Omit "
+            "ttl= or make it at least as long."
         )
 
 

@@ -67,10 +67,11 @@ def test_a_worker_whose_key_may_not_configure_serves_an_agent_and_warns(name, ca
     assert caplog.text.count("has fewer than its 10 attempts") == 1
 
 
-@pytest.mark.parametrize(("ttl", "keep", "warns"), [(0, "7d", True), ("1d", "7d", True), (0, "10m", False)])
-def test_warns_if_the_ttl_deletes_a_kept_history(client, name, caplog, ttl, keep, warns):
-    client.agent(name, ttl=ttl, keep_history=keep)
-    assert ("before keep_history= has passed" in caplog.text) == warns
+@pytest.mark.parametrize(("ttl", "longest"), [(0, "15m"), ("1d", "1d")])
+def test_refuses_a_ttl_that_would_delete_a_kept_history(client, name, ttl, longest):
+    client.agent(name, ttl=ttl, keep_history=longest)
+    with pytest.raises(ConfigError, match="before keep_history= has passed"):
+        client.agent(name, ttl=ttl, keep_history="7d")
 
 
 # ---------------------------------------------------------------------- gather

@@ -356,9 +356,9 @@ export class QueueDefinition {
       );
     }
     if ((this.jobs.ttlMs ?? Infinity) + KEPT_AFTER_TTL_MS < (this.durable?.keepMs ?? 0)) {
-      run.space.session.warnOnce(
-        `queue '${name}': ttl deletes each job with its history before keepHistory has passed. Omit ttl or make it at ` +
-          'least as long.',
+      throw new ConfigError(
+        `queue '${name}': ttl would delete each job with its history before keepHistory has passed. Omit ttl or make ` +
+          'it at least as long.',
       );
     }
   }

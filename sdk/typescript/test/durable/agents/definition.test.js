@@ -72,16 +72,15 @@ describe('an agent', { concurrency: true }, () => {
   });
 });
 
-it('a durable queue warns once if its ttl deletes the history that it keeps', async (t) => {
-  const { rs, server } = await start(t);
-  for (const [name, ttl] of Object.entries({ none: 0, short: '1d', equal: '7d', unset: undefined })) {
-    rs.queue(name, { durable: true, keepHistory: '7d', ttl });
-    rs.agent(name, { keepHistory: '7d', ttl });
-  }
+it('a durable queue refuses a ttl that would delete the history that it keeps', async (t) => {
+  const { rs } = await start(t);
+  const refusal = { name: 'ConfigError', message: /before keepHistory has passed/ };
+  assert.throws(() => rs.queue('none', { durable: true, keepHistory: '7d', ttl: 0 }), refusal);
+  assert.throws(() => rs.agent('short', { keepHistory: '7d', ttl: '1d' }), refusal);
+  rs.agent('equal', { keepHistory: '7d', ttl: '7d' });
+  rs.agent('unset', { keepHistory: '7d' });
   rs.agent('unkept', { ttl: 0 });
   rs.agent('brief', { ttl: 0, keepHistory: '10m' });
-  const named = server.warnings.map((each) => /queue '(\w+)': ttl deletes each job with its history/.exec(each)[1]);
-  assert.deepEqual(named, ['none', 'short']);
 });
 
 describe('a gather with a failed input', { concurrency: true }, () => {
