@@ -278,7 +278,7 @@ class BudgetsAPI:
             currency: A three-letter code, such as `"USD"`.
             scale: The number of decimal places of the minor unit, from 0 to 9. Use 2 for cents.
             limit: The spending limit in major units, such as `"50.00"`. A string must fit the scale exactly. A number
-                is rounded to the nearest minor unit, with a warning if that raises the limit.
+                is rounded down to a minor unit.
             per, by, warn_at: As in `runstate.budget`. One that is omitted is not compared with an existing budget's.
 
         Raises:

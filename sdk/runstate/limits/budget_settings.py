@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Mapping
 from typing import Any, Literal
 
@@ -105,13 +104,10 @@ def budget_changes(
 
 
 def limit_minor(limit: Amount, scale: int) -> str:
-    """Convert `limit=` to minor units."""
-    minor = to_minor(limit, scale, "limit")
-    rounded = int(minor) * money.minor_unit(scale)
-    if rounded > money.parse(limit, "limit"):  # only a warning: existing budgets were declared with the rounded limit
-        text = f"limit: {limit} is rounded up to {money.text(rounded)} at scale={scale}. Pass a higher scale=."
-        warnings.warn(text, stacklevel=5)
-    return minor
+    """Convert `limit=` to minor units. A number is rounded down, because a limit is a ceiling."""
+    if isinstance(limit, str):
+        return to_minor(limit, scale, "limit")
+    return str(money.parse(limit, "limit") // money.minor_unit(scale))
 
 
 def _per_field(per: BudgetPer) -> dict[str, Any]:

@@ -104,8 +104,14 @@ def test_a_chat_service_on_an_instrumented_server_is_no_model(provider, meter):
         post(provider.url + "/channels/17/messages", {"text": "Hi"})
 
 
+def test_a_request_without_a_model_is_refused_if_a_model_has_a_budget(cluster, meter):
+    cluster.meter(models={"gpt-4o": {"budget": 1}}).instrument("https://a.test")
+    with pytest.raises(ConfigError, match="bypasses models="):
+        post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
+
+
 def test_a_request_without_a_model_is_reported_if_models_have_limits(cluster, meter, caplog):
-    limited = cluster.meter(models={"gpt-4o": {"budget": 1}}, prices={"": {"input": 1, "output": 1}})
+    limited = cluster.meter(models={"gpt-4o": {"rpm": 1}}, prices={"": {"input": 1, "output": 1}})
     limited.instrument("https://a.test")
     post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
     assert ["bypasses models=" in message for message in caplog.messages] == [True]

@@ -137,6 +137,9 @@ class Limits:
     def has_models(self) -> bool:
         return bool(self._by_model)
 
+    def has_model_budget(self) -> bool:
+        return any(limit.kind == "budgets" for limit in chain(*self._by_model.values()))
+
     def has_own_quota(self, model: str) -> bool:
         """Return whether this model has a quota that other models do not share."""
         return any(_has_quota(find_entry(each, model) or []) for each in (self._by_model, self._stored_by_model))

@@ -236,9 +236,9 @@ class Metering:
         ticket.background = bool(body.get("background"))
         if not demand.model and self.account.limits.has_models():
             message = "a request that names no model, such as a stored prompt, bypasses models=; add `model` to it"
-            if self.strict:
-                raise ConfigError(f"{self.account.label}: {message}")
-            self.account.warn_once(message, message)
+            self.account.warn_once(message, message)  # a client may hide the error
+            if self._refuses(is_paid=self.account.limits.has_model_budget()):
+                raise failing_job(f"{self.account.label}: {message}")
         if self.refuse_unmetered:
             if ticket.background and not body.get("stream"):
                 raise self.refusal("a background response reports its usage only if retrieved", "Remove `background`")

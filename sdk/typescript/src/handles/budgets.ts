@@ -97,7 +97,7 @@ export class BudgetsAPI {
 
   /** Creates a budget if it does not exist. Throws `ConflictError` if it exists with different settings. */
   async ensure(name: string, options: BudgetDeclaration): Promise<BudgetSettings> {
-    const fields = budgetFields(this.#space, checkOptions(options, BUDGET_OPTIONS, 'budgets.ensure'));
+    const fields = budgetFields(checkOptions(options, BUDGET_OPTIONS, 'budgets.ensure'));
     return putByName(this.#space, 'budgets', name, fields);
   }
 
@@ -115,7 +115,7 @@ export class BudgetsAPI {
     const key = keyOption(options);
     if (key === undefined) {
       const found = await this.#find(name);
-      return update(this.#space, 'budgets', name, changedFields(this.#space, found, options), found);
+      return update(this.#space, 'budgets', name, changedFields(found, options), found);
     }
     if (limit === undefined || per !== undefined || warnAt !== undefined) {
       throw new ConfigError('budgets.update: key takes limit and nothing else, because all keys share per and warnAt');
@@ -161,7 +161,7 @@ export class BudgetsAPI {
 
   async #setKeyLimit(name: string, key: string, limit: Amount | undefined): Promise<BudgetKey> {
     const { id: budgetId, scale } = checkSplit(await this.#find(name), key);
-    const body = { key, limitMinor: limit === undefined ? null : limitField(this.#space, limit, scale) };
+    const body = { key, limitMinor: limit === undefined ? null : limitField(limit, scale) };
     return this.#space.call('POST /budgets/{budgetId}/key-limit', { params: { budgetId }, body });
   }
 

@@ -7,7 +7,6 @@
 import { checkCount, checkOptions, show } from '../config/arguments.js';
 import type { BudgetFields } from '../core/resources/lookup.js';
 import { type Amount, decimalToMinor, formatAmount, minorUnit, parseAmount } from '../core/runtime/money.js';
-import type { Space } from '../core/session/space.js';
 import type { Wire } from '../core/transport/routes.js';
 import { ConfigError, ConflictError } from '../errors.js';
 
@@ -17,7 +16,7 @@ const PERIODS = { day: 'DAY', week: 'WEEK', month: 'MONTH', never: 'NEVER' } as 
 export type BudgetPeriod = 'day' | 'week' | 'month' | 'never';
 
 export interface BudgetDeclaration {
-  /** The spending limit. A string must fit the scale exactly. A number is rounded to the nearest minor unit. */
+  /** The spending limit. A string must fit the scale exactly. A number is rounded down to a minor unit. */
   limit: Amount;
   /**
    * When spending resets to 0, in UTC. `'run'` instead keeps a separate total for the nearest run that has a key, or else
@@ -51,37 +50,37 @@ export interface BudgetChanges {
  *
  * An empty object gives no fields: the budget must exist. Throws a `ConfigError` that starts with `what`.
  */
-export function parseBudget(space: Space, value: Amount | OptionalBudget, what: string): BudgetFields {
+export function parseBudget(value: Amount | OptionalBudget, what: string): BudgetFields {
   const isAmount = typeof value === 'number' || typeof value === 'string' || typeof value === 'bigint';
   const options = isAmount ? { limit: value } : checkOptions(value, BUDGET_OPTIONS, what);
   try {
-    return declaredBudget(space, options);
+    return declaredBudget(options);
   } catch (cause) {
     throw new ConfigError(`${what}: ${(cause as Error).message}`, { cause });
   }
 }
 
 /** Returns the request fields that declare a budget, or none without `limit`. Ignores other options. */
-export function declaredBudget(space: Space, options: OptionalBudget): BudgetFields {
+export function declaredBudget(options: OptionalBudget): BudgetFields {
   const { limit } = options;
   if (limit === undefined) {
     const given = BUDGET_OPTIONS.find((option) => options[option] !== undefined);
     if (given === undefined) return {};
     throw new ConfigError(`${given} requires limit; add it to declare the budget, or remove ${given}`);
   }
-  const fields = budgetFields(space, { ...options, limit });
+  const fields = budgetFields({ ...options, limit });
   if (fields.limitMinor === '0') throw new ConfigError('limit: must be more than 0, or no call could start');
   return fields;
 }
 
 /** Returns the request fields that declare a budget. An undefined setting is omitted, and so is not checked. */
-export function budgetFields(space: Space, declaration: BudgetDeclaration): BudgetFields {
+export function budgetFields(declaration: BudgetDeclaration): BudgetFields {
   const { limit, per, by, warnAt, currency = 'USD', scale = 2 } = declaration;
   checkCount(scale, 'scale', 0, 9);
   if (typeof currency !== 'string' || !/^[a-z]{3}$/i.test(currency)) {
     throw new ConfigError(`currency: must be three letters, such as 'USD', not ${show(currency)}`);
   }
-  const limitMinor = limitField(space, limit, scale);
+  const limitMinor = limitField(limit, scale);
   const fields: BudgetFields = { currency: currency.toUpperCase(), scale, limitMinor };
   if (per !== undefined) Object.assign(fields, perField(per));
   if (by !== undefined) {
@@ -96,11 +95,7 @@ export function budgetFields(space: Space, declaration: BudgetDeclaration): Budg
 }
 
 /** Returns the request fields that update a budget. Throws `ConflictError` if `per` is given for a budget per run. */
-export function changedFields(
-  space: Space,
-  budget: Wire<'BudgetSettings'>,
-  { limit, per, warnAt }: BudgetChanges,
-): BudgetFields {
+export function changedFields(budget: Wire<'BudgetSettings'>, { limit, per, warnAt }: BudgetChanges): BudgetFields {
   const fields: BudgetFields = per === undefined ? {} : perField(per);
   const failure = `failed to update budget '${budget.name}'`;
   if (fields.perRun) {
@@ -109,25 +104,22 @@ export function changedFields(
   if (per !== undefined && budget.perRun) {
     throw new ConflictError(`${failure}: its per: 'run' cannot be changed; declare another budget with per: '${per}'`);
   }
-  if (limit !== undefined) fields.limitMinor = limitField(space, limit, budget.scale);
+  if (limit !== undefined) fields.limitMinor = limitField(limit, budget.scale);
   if (warnAt !== undefined) {
     fields.softLimitMinor = softLimitField(warnAt, budget.scale, fields.limitMinor ?? budget.limitMinor);
   }
   return fields;
 }
 
-/** Converts `limit` to minor units. */
-export function limitField(space: Space, limit: Amount, scale: number): string {
-  const limitMinor = decimalToMinor(limit, scale, 'limit');
-  const [exact, rounded] = [parseAmount(limit, 'limit'), BigInt(limitMinor) * minorUnit(scale)];
-  if (rounded === 0n && exact > 0n) {
+/** Converts `limit` to minor units. A number is rounded down, because a limit is a ceiling. */
+export function limitField(limit: Amount, scale: number): string {
+  if (typeof limit === 'string') return decimalToMinor(limit, scale, 'limit');
+  const exact = parseAmount(limit, 'limit');
+  const minor = exact / minorUnit(scale);
+  if (minor === 0n && exact > 0n) {
     throw new ConfigError(`limit: ${limit} is 0 at ${scale} decimal places; raise limit or scale`);
   }
-  if (rounded > exact) {
-    const warning = `limit: ${limit} is rounded up to ${formatAmount(rounded)} at scale ${scale}. Pass a higher scale.`;
-    space.session.warnOnce(warning);
-  }
-  return limitMinor;
+  return String(minor);
 }
 
 /** Converts `per` to its request field. */

@@ -104,7 +104,7 @@ export function budget(
   }
   const waitMs = timeout === undefined ? undefined : timeoutMs(timeout);
   const chargeOnExpiry = onExpiry !== 'release';
-  const settings = declaredBudget(home.space, options);
+  const settings = declaredBudget(options);
   noteDeclared(name, settings);
   checkAtServe(home.space, 'budgets', name, settings);
   const usesHold = waitMs !== undefined || onExpiry === 'charge';

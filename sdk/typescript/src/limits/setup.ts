@@ -57,7 +57,7 @@ export async function setup(space: Space, options: SetupOptions): Promise<void> 
   );
   const pools = parse('slots', options.slots, (each) => slotsSettings(checkOptions(each, ['max'], 'setup')));
   const budgets = entries('budgets', options.budgets).map(
-    ([name, each, what]) => [name, parseBudget(space, each, what)] as const,
+    ([name, each, what]) => [name, parseBudget(each, what)] as const,
   );
   const queues = parse('queues', options.queues, queueSettings);
 

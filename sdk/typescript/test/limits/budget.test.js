@@ -218,7 +218,7 @@ describe('budget', { concurrency: true }, () => {
       [{ reserve: 0 }, /reserve: must be more than 0/],
       [{ reserve: 1, cost: 0.31 }, /cost/],
       [{ reserve: 1, limit: 0 }, /limit/],
-      [{ reserve: 1, limit: 0.004 }, /raise limit or scale/],
+      [{ reserve: 1, limit: 0.009 }, /raise limit or scale/],
       [{ reserve: 1, limit: '0.005' }, /decimal places/],
       [{ reserve: 1, currency: 'EUR' }, /currency requires limit/],
       [{ reserve: 1, limit: 1, currency: '$' }, /currency/],

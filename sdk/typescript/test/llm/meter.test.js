@@ -273,6 +273,8 @@ describe('meter.fetch', { concurrency: true }, () => {
     const fields = { model: undefined, max_tokens: 100_000 };
     assert.equal(refusalOf(await (await start(t)).post(fields)).name, 'BudgetExceededError');
     assert.match(refusalOf(await (await start(t, { unmetered: 'error' })).post(fields)).message, /names no model/);
+    const limited = await start(t, { models: { small: { budget: 1 } } });
+    assert.match(refusalOf(await limited.post({ model: undefined })).message, /bypasses the option models/);
   });
 
   it('leaves the bytes of a signed request and of an unknown Bedrock model unchanged', async (t) => {

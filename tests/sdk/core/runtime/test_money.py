@@ -29,8 +29,7 @@ def test_invalid_amounts_are_refused_by_name(amount: Any) -> None:
         money.parse(amount, "cost")
 
 
-def test_a_limit_that_is_rounded_up_warns():
-    with pytest.warns(UserWarning, match=r"0\.005 is rounded up to 0\.01 at scale=2"):
-        assert budget_settings("USD", 2, 0.005)["limitMinor"] == "1"
+def test_a_limit_is_rounded_down():
+    assert budget_settings("USD", 2, 0.015)["limitMinor"] == "1"
     assert budget_settings("USD", 3, 0.005)["limitMinor"] == "5"
     assert budget_settings("USD", 2, 0.1 + 0.7)["limitMinor"] == "80"

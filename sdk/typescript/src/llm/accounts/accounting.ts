@@ -10,7 +10,7 @@ import { currentJob } from '../../core/work/job-context.js';
 import { idleMeters } from '../../durable/attempt.js';
 import { HANDLER } from '../../durable/history/rules.js';
 import { routines } from '../../durable/state/routines.js';
-import { BudgetExceededError, ConfigError, NotFoundError } from '../../errors.js';
+import { BudgetExceededError, NotFoundError } from '../../errors.js';
 import { type Hold, holdDeclared } from '../../limits/holds.js';
 import { checkBudgets } from '../../runs/owners.js';
 import { currentRun, type Run } from '../../runs/run.js';
@@ -83,13 +83,13 @@ export class Accountant {
     };
   }
 
-  /** Warns if a call bypasses the limits of its model because it names none. If `refusesMissed`, throws instead. */
-  checkNamed({ model }: Demand, refusesMissed: boolean): void {
+  /** Warns if a call bypasses the limits of its model because it names none. If `refuses` says so, also throws. */
+  checkNamed({ model }: Demand, refuses: (evadesBudget: boolean) => boolean): void {
     if (model || !this.#limits.hasModels) return;
     const message =
       'a request that names no model, such as a stored prompt, bypasses the option models; add `model` to it';
-    if (refusesMissed) throw new ConfigError(`${this.label}: ${message}`);
-    this.warnOnce(message);
+    this.warnOnce(message); // a client may hide the error
+    if (refuses(this.#limits.hasModelBudget)) throw finalRefusal(`${this.label}: ${message}`);
   }
 
   /**

@@ -81,12 +81,12 @@ export class Limits {
     if (!isPlainObject(models)) {
       throw new ConfigError(`models: must be an object that maps each model to its limits, not ${show(models)}`);
     }
-    const shared = (this.#shared = parse(space, name, limits, ''));
+    const shared = (this.#shared = parse(name, limits, ''));
     this.#name = name;
-    shared.budgets = checkBudgets([...parseBudgets(space, budgets === undefined ? {} : budgets), ...shared.budgets]);
+    shared.budgets = checkBudgets([...parseBudgets(budgets === undefined ? {} : budgets), ...shared.budgets]);
     for (const [model, options] of Object.entries(models)) {
       const what = `models[${show(checkName(model, 'models'))}]`;
-      const own = parse(space, `${name}:${model}`, checkOptions(options, LIMIT_OPTIONS, what), `${what}.`);
+      const own = parse(`${name}:${model}`, checkOptions(options, LIMIT_OPTIONS, what), `${what}.`);
       checkBudgets([...own.budgets, ...shared.budgets]);
       this.#byModel.set(model, own);
     }
@@ -148,6 +148,10 @@ export class Limits {
 
   get hasModels(): boolean {
     return this.#byModel.size > 0;
+  }
+
+  get hasModelBudget(): boolean {
+    return this.#byModel.values().some(({ budgets }) => budgets.length > 0);
   }
 
   /** Returns the resources that a call with these limits acquires. Throws `ConfigError` if they do not suit a meter. */
@@ -251,7 +255,7 @@ function canDeclare(space: Space, { name, settings }: Quota, signal: AbortSignal
 // ------------------------------------------------------------------ the meter's options
 
 /** `where` precedes the name of an option in error messages. */
-function parse(space: Space, prefix: string, limits: MeterLimits, where: string): Resources {
+function parse(prefix: string, limits: MeterLimits, where: string): Resources {
   const resources = noResources();
   for (const option of QUOTA_ORDER) {
     if (limits[option] === undefined) continue;
@@ -264,13 +268,13 @@ function parse(space: Space, prefix: string, limits: MeterLimits, where: string)
     resources.pools.push({ name: resourceName(prefix, 'concurrency'), settings: { units } });
   }
   if (budget !== undefined) {
-    const settings = budgetFields(space, { limit: wholeCents(budget, `${where}budget`) });
+    const settings = budgetFields({ limit: wholeCents(budget, `${where}budget`) });
     resources.budgets.push({ name: checkName(prefix, 'Meter'), settings });
   }
   return resources;
 }
 
-function parseBudgets(space: Space, budgets: Readonly<Record<string, Amount | MeterBudget>>): Named<'budgets'>[] {
+function parseBudgets(budgets: Readonly<Record<string, Amount | MeterBudget>>): Named<'budgets'>[] {
   if (!isPlainObject(budgets)) {
     throw new ConfigError(`budgets: must be an object that maps each name to a budget, not ${show(budgets)}`);
   }
@@ -280,7 +284,7 @@ function parseBudgets(space: Space, budgets: Readonly<Record<string, Amount | Me
       typeof value === 'object' ? checkOptions(value, ['limit', 'per', 'by', 'warnAt'], what) : { limit: value };
     const isEmpty = typeof value === 'object' && value.limit === undefined;
     const limit = isEmpty ? undefined : wholeCents(options.limit!, `${what}: limit`);
-    return { name, settings: parseBudget(space, { ...options, limit }, what) };
+    return { name, settings: parseBudget({ ...options, limit }, what) };
   });
 }
 

@@ -259,7 +259,7 @@ class Exchange {
     warnIfUnrecorded(`a call of ${accountant.label}`);
     if (hasJobOrRun() && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);
-    accountant.checkNamed(demand, settings.strict === true);
+    accountant.checkNamed(demand, (evadesBudget) => refuses(settings, evadesBudget));
     const signed = isSigned(headers, url);
     const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;
     if (settings.unmetered === 'error')
