@@ -222,6 +222,7 @@ def _variants(service, made, key):
         "keys.note-uses": [{"keys": [made["api key"]["id"]]}],
         "events.list": [{}, {"types": "none"}, {"types": "none", "order": "newest"}, run],
         "ops.history": [{}, run],
+        "ops.uses": [{"ids": f"{service.quota},{service.pool},{service.budget}"}],
         "ops.explain": [{"id": id_} for id_ in waiting],
     }
     return {name: variants for names, variants in grouped.items() for name in names.split()}

@@ -37,14 +37,16 @@ async function load(_, query) {
   const budgets = select(all.budgets, query, 'budgetPage', (one) => budgetSum(one, 'spent', 'reserved') > 0);
   const limits = select(workLimits, query, 'limitPage', (one) => one.outstanding);
   const budgetId = budgets.rows.length === 1 ? budgets.rows[0].id : null;
-  const [spending, detailed, keys] = await Promise.all([
+  const ids = [pools, quotas, budgets].flatMap(({ rows }) => rows.map((one) => one.id));
+  const [{ uses }, spending, detailed, keys] = await Promise.all([
+    ids.length ? get('ops/uses', { ids: ids.join() }) : { uses: {} },
     budgets.rows.length ? loadSpending({ budgetId }) : null,
     Promise.all(budgets.rows.filter(isReserved).map((budget) => find(at`budgets/${budget.id}`))),
     Promise.all(budgets.rows.filter(isSplit).map(async (budget) => [budget.id, await loadKeys(budget, query)])),
     loadRuns([...limits.rows, ...(waits.waitingBudgets ?? []).slice(0, WAITERS_SHOWN)].map((one) => one.scopeId)),
   ]);
   const reservations = new Map(detailed.filter(Boolean).map((budget) => [budget.id, budget.reservations ?? []]));
-  return { pools, quotas, budgets, limits, waits, reservations, keys: new Map(keys), spending, storage };
+  return { pools, quotas, budgets, limits, waits, reservations, keys: new Map(keys), spending, storage, uses };
 }
 
 const part = (key, name, words, gauge, body, open) =>
@@ -66,7 +68,7 @@ function waiterList(one, waiters) {
 const keysNote = (one) =>
   one.keys > 0 && h`<p class="note">Each key has its own limit of this size. The usage shown excludes keys.</p>`;
 
-function pool(one, waits) {
+function pool(one, { waits, uses }) {
   const all = waits.waiting.filter((waiter) => waiter.permitId === one.id);
   const waiters = all.filter((waiter) => waiter.key == null);
   const held = one.grants.map(
@@ -82,7 +84,7 @@ function pool(one, waits) {
   }${keysNote(one)}</div><div><h3>Waiters</h3>${waiterList(one, all)}${blocking && h`<p
     class="note">The first waiter, ${waiters[0].holder}, needs ${
       pluralize(waiters[0].units, 'unit')}. Later waiters are blocked until it is served.</p>`}</div></div>${
-    limitButtons('pool', one.id)}`;
+    limitButtons('pool', one.id, uses[one.id])}`;
   return part(
     one.id,
     one.name,
@@ -93,14 +95,14 @@ function pool(one, waits) {
   );
 }
 
-function quota(one, waits) {
+function quota(one, { waits, uses }) {
   const waiters = waits.waitingAllowances.filter((waiter) => waiter.allowanceId === one.id);
   const words = inCooldown(one)
     ? h`<p>No units are granted until the cooldown ends in <b>${left(one.cooldownUntil)}</b>.</p>`
     : h`<p>${pluralize(one.remaining, 'unit')} remaining in this window.${
       debtOf(one) > 0 && ` A debt of ${num(debtOf(one))} is repaid before more are granted.`}</p>`;
   const body = h`<div class="two"><div>${words}${keysNote(one)}</div><div><h3>Waiters</h3>${
-    waiterList(one, waiters)}</div></div>${limitButtons('quota', one.id)}`;
+    waiterList(one, waiters)}</div></div>${limitButtons('quota', one.id, uses[one.id])}`;
   return part(
     one.id,
     one.name,
@@ -112,7 +114,7 @@ function quota(one, waits) {
   );
 }
 
-function budget(one, { reservations: all, keys: split, spending, waits }, query) {
+function budget(one, { reservations: all, keys: split, spending, waits, uses }, query) {
   const [reservations, keys] = [all.get(one.id) ?? [], split.get(one.id)];
   const waiters = (waits.waitingBudgets ?? []).filter((waiter) => waiter.budgetId === one.id);
   const amount = (field, row = one) => amountOf(row, field, one.scale, one.currency);
@@ -133,7 +135,8 @@ function budget(one, { reservations: all, keys: split, spending, waits }, query)
     one.softLimitMinor && [keys ? 'Warning level of a key' : 'Warning level', amount('softLimit')],
     one.resetsAt && ['Resets', h`in ${left(one.resetsAt)}`],
   ])}<div>${note}${one.waiting > 0 && h`<h3>Waiters</h3>${waiterList(one, waiters)}`}</div></div>${
-    keys && keyList(one, keys, query)}${budgetSpending(spending, one.id)}${limitButtons('budget', one.id)}`;
+    keys && keyList(one, keys, query)}${budgetSpending(spending, one.id)}${
+    limitButtons('budget', one.id, uses[one.id])}`;
   const words = keys
     ? h`${budgetLimit(one)}${keyCount(one)}${atCapCount(one)}${largestClause(keys.largest.rows[0])}`
     : `${amount('available')} available of ${amountOf(one, 'limit')}${perPeriod(one)}`;
@@ -163,7 +166,7 @@ function workLimit(one) {
 }
 
 function show(data, _, query) {
-  const { pools, quotas, budgets, limits, waits, storage } = data;
+  const { pools, quotas, budgets, limits, storage } = data;
   const kind = (title, aside, { rows, pager }, render) => {
     const none = emptyState(`No ${query.find ? 'matching ' : ''}${title.toLowerCase()}.`);
     return section(title, h`${rows.length ? rows.map(render) : none}${pager}`, mut(aside));
@@ -173,8 +176,8 @@ function show(data, _, query) {
   return h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order. ' +
     'Select a resource for its details and settings.', links)}
 ${filters('Filter resources', textFilter('Search', 'find', query, 'Name or ID'))}
-${kind('Pools', 'concurrency limits', pools, (one) => pool(one, waits))}
-${kind('Quotas', 'rate limits', quotas, (one) => quota(one, waits))}
+${kind('Pools', 'concurrency limits', pools, (one) => pool(one, data))}
+${kind('Quotas', 'rate limits', quotas, (one) => quota(one, data))}
 ${kind('Budgets', 'spending limits', budgets, (one) => budget(one, data, query))}
 ${kind('Work limits', 'outstanding jobs per run', limits, workLimit)}
 ${section('Storage', h`<p>${num(storage.records)} of ${num(storage.maxRecords)} records. ${

@@ -20,10 +20,12 @@ const KINDS = {
   },
 };
 
-/** The buttons of a resource. kind: a key of KINDS. */
-export function limitButtons(kind, id) {
+/** The buttons of a resource. kind: a key of KINDS. uses: what prevents its deletion, from `/ops/uses`. */
+export function limitButtons(kind, id, uses = []) {
+  const isUsed = uses.length > 0;
   return h`<div class="acts">${button(KINDS[kind].action, 'Change limit…', '', [id], 'resource_config')}${
-    button('deleteLimit', 'Delete…', 'danger', [kind, id], 'resource_config')}</div>`;
+    !isUsed && button('deleteLimit', 'Delete…', 'danger', [kind, id], 'resource_config')}</div>${
+    isUsed && h`<p class="note">Cannot be deleted: ${uses.join('; ')}.</p>`}`;
 }
 
 /** The button that gives a key of a split budget its own limit, and the one that removes that. */
@@ -173,7 +175,6 @@ async function deleteLimit(kind, id) {
     what: [
       `${KINDS[kind].lost(resource)} This cannot be undone.`,
       `A program that declares the ${kind} with its settings creates it again. One that only names it fails.`,
-      `The cluster refuses to delete a ${kind} that is in use.`,
     ],
     type: resource.name,
     verb: `Delete ${kind}`,

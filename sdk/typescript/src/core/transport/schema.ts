@@ -2514,6 +2514,11 @@ export interface components {
             units: number;
             cooldownMs?: number | null;
         };
+        Uses: {
+            uses: {
+                [key: string]: string[];
+            };
+        };
         Void: {
             budgetId: string;
             reservationId: string;
@@ -3054,6 +3059,12 @@ export interface components {
             };
             "GET /ops/storage": {
                 response: components["schemas"]["Storage"];
+            };
+            "GET /ops/uses": {
+                query: {
+                    ids: string;
+                };
+                response: components["schemas"]["Uses"];
             };
             "GET /ops/waits": {
                 query: {
