@@ -53,18 +53,32 @@ def test_ended_jobs_are_found_by_label_build_and_time(console, server, swarm):
         console.main.get_by_label(field).fill("")
 
 
-def test_export_saves_every_page_with_exact_numbers(console, swarm):
+def test_export_saves_every_page_with_exact_numbers_and_the_order_of_keys(console, swarm):
     job = DurableJob(swarm.do).start()
     job.model(count=1_500)
-    succeed(job, result={"payload": {"order": 2**63 - 1}})
+    result = {"order": 2**63 - 1, "2025": {"_7": 1.0, "7": ',"3":'}, "2024": None}
+    succeed(job, result={"payload": result})
     console.open("tasks", job.id)
     with console.page.expect_download() as download:
         console.button("Export").click()
     file = json.loads(download.value.path().read_text())
     first_page = swarm.do("GET", f"/tasks/{job.id}/export")
     assert first_page.pop("nextCursor")
-    assert file == first_page | {"records": file["records"]}
+    assert file == first_page | {"records": file["records"], "payloads": {}}
+    assert json.dumps(result) in json.dumps(file)
     assert [record["number"] for record in file["records"]] == list(range(1, 1_501))
+
+
+@pytest.mark.parametrize("place", ["result", "step", "sub-agent's input"])
+def test_export_advises_the_command_for_a_job_with_a_stored_value(console, swarm, place):
+    reference = {"$runstate.payload": {"sha256": "0" * 64, "bytes": 100_000}}
+    job = DurableJob(swarm.do).start()
+    job.step("read", {"stored": reference} if place == "step" else {"value": "1"})
+    job.record("note", {"task": {"input": reference if place == "sub-agent's input" else 1}})
+    succeed(job, result={"payload": reference if place == "result" else 1})
+    console.open("tasks", job.id)
+    console.button("Export").click()
+    expect(console.dialog).to_contain_text(f"runstate export {job.id} job.json")
 
 
 def test_a_fork_keeps_an_answer_only_on_request_and_marks_its_copies(console, swarm):

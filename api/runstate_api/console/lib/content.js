@@ -26,6 +26,20 @@ async function decode(records, index) {
   return JSON.parse(await new Blob(chunks).text());
 }
 
+const isReference = (value) => typeof value?.['$runstate.payload']?.sha256 === 'string';
+
+/** Whether an exported job refers to the payload store. This looks where the SDKs' `job_file` does. */
+export async function hasStoredValues({ input, job, subAgents, records }) {
+  const tasks = [{ input }, job, ...subAgents];
+  for (const [index, { kind }] of records.entries()) {
+    if (kind !== 'outcome' && kind !== 'note') continue;
+    const body = await decode(records, index).catch(() => null); // the SDKs also skip a body that they cannot read
+    if (isReference(body?.stored)) return true;
+    if (body?.task) tasks.push(body.task);
+  }
+  return tasks.some((task) => isReference(task.input) || isReference(task.outcome));
+}
+
 /** The error that either SDK has recorded. JavaScript can throw any value. */
 function errorText(error) {
   if (typeof error === 'string') return error;

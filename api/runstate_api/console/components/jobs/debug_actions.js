@@ -1,8 +1,10 @@
 // The actions that export an ended job as a file, and fork it from a step.
-import { at, change, exactNumbers, get, hasPermission } from '../../lib/api.js';
+import { at, change, exactNumbers, get, hasPermission, inSpace, send } from '../../lib/api.js';
+import { hasStoredValues } from '../../lib/content.js';
 import { loadHistory } from '../../lib/history.js';
+import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
-import { confirmAction, toast } from '../common/dialog.js';
+import { confirmAction, openDialog, toast } from '../common/dialog.js';
 import { button, to } from '../common/widgets.js';
 
 const PAGED_LISTS = ['records', 'messages', 'subAgents'];
@@ -17,15 +19,29 @@ const ANSWERS_FIELD = {
 export const forkButton = (taskId, label, step = 1) =>
   button('forkJob', label, '', [taskId, step], hasPermission('work') ? 'content' : 'work');
 
+// JavaScript sorts the keys of an object that are integers, which would change a prompt that is built from it.
+// Such keys therefore have one more underscore while the file is in memory.
+const parseInOrder = (text) => JSON.parse(text.replace(/([{,]\s*")(_*\d+"\s*:)/g, '$1_$2'), exactNumbers);
+const stringifyInOrder = (value) => JSON.stringify(value).replace(/([{,]")_(_*\d+":)/g, '$1$2');
+
+const adviseCommand = (task) =>
+  openDialog(h`<h2 id="dlg-t">Export ${taskName(task)} with the command</h2>
+<p>This job has values in a payload store, which a browser cannot read. Set <code>RUNSTATE_PAYLOAD_STORE</code> and run
+<code>runstate export ${task.id} job.json</code>, or call <code>job.export()</code>.</p>
+<div class="acts"><button class="btn" data-act="close" autofocus>Close</button></div>`);
+
 async function exportJob(taskId) {
-  const read = (cursor) => get(at`tasks/${taskId}/export`, { cursor }, exactNumbers);
+  const read = async (cursor) =>
+    parseInOrder(await (await send('GET', inSpace(at`tasks/${taskId}/export`, { cursor }))).text());
   const { nextCursor, ...file } = await read();
   for (let cursor = nextCursor; cursor; ) {
     const page = await read(cursor);
     for (const list of PAGED_LISTS) file[list].push(...page[list]);
     cursor = page.nextCursor;
   }
-  const href = URL.createObjectURL(new Blob([JSON.stringify(file)], { type: 'application/json' }));
+  if (await hasStoredValues(file)) return adviseCommand(file.job);
+  const text = stringifyInOrder({ ...file, payloads: {} });
+  const href = URL.createObjectURL(new Blob([text], { type: 'application/json' }));
   Object.assign(document.createElement('a'), { href, download: `${taskId}.json` }).click();
   URL.revokeObjectURL(href);
   toast(`Exported ${taskName(file.job)}. The file has its input and all that it has recorded.`);

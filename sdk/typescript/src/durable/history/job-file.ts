@@ -11,7 +11,7 @@ export const FORMAT = 1;
 
 type Page = Wire<'ExportedJob'>;
 
-/** `payloads` has the values that are in the payload store, by their hashes. A file from the console lacks it. */
+/** `payloads` has the values that are in the payload store, by their hashes. The HTTP API omits it. */
 export type ExportedJob = Omit<Page, 'nextCursor'> & { payloads?: Record<string, unknown> };
 
 /** Returns the file for the pages of `GET /tasks/{id}/export`. */
