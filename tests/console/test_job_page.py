@@ -132,7 +132,7 @@ def test_a_job_that_waits_for_its_budget_links_to_it(console, swarm):
     expect(console.main.locator(".cap")).to_contain_text(["openai"])
 
 
-def test_a_key_that_only_reads_is_told_so_and_is_advised_no_other_permission(browser, server, swarm):
+def test_a_read_only_key_gets_a_notice_and_advice_that_adds_only_content(browser, server, swarm):
     job = DurableJob(swarm.do).start()
     job.model()
     job.fail()
@@ -218,3 +218,17 @@ def test_a_long_history_links_to_its_slowest_and_costliest_calls(console, swarm)
     for name, number in (("Slowest", 1), ("Costliest", 152)):
         console.main.get_by_role("link", name=f"{name}: step {number}").click()
         expect(console.main.locator(f'tr[data-key="{number}"] .opens')).to_have_attribute("aria-expanded", "true")
+
+
+def test_the_timeline_counts_its_sub_agents_and_leads_to_all_of_them(console, swarm):
+    lead = DurableJob(swarm.do, "lead").start()
+    for number in range(31):
+        DurableJob(swarm.do, f"reader-{number}", parentId=lead.id)
+    lead.model(count=150)
+    console.open("tasks", lead.id)
+    timeline = console.main.locator(".calls")
+    expect(timeline).to_contain_text("Showing 30 of 31 sub-agents")
+    timeline.get_by_role("button", name="Next sub-agents").click()
+    expect(timeline).to_contain_text("Showing 1 of 31 sub-agents")
+    timeline.get_by_role("link", name="Sub-agents").click()
+    expect(timeline.locator(".sub-agent a")).to_have_text(["reader-30"])

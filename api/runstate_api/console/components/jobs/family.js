@@ -76,11 +76,19 @@ export function costNote({ cost }) {
     amountOf(cost, 'cost')} USD</b>${estimated}.${partial}${omitted}</span>`;
 }
 
+const childCount = ({ counts }) => Object.values(counts).reduce((sum, count) => sum + count, 0);
+
+/** The buttons that page through a task's children, if they need more than one page. */
+export function childPager(family, query) {
+  return (query.children || family.nextCursor) && h`<p class="pager">${
+    query.children && button('query', 'First sub-agents', '', ['children', ''])}${
+    family.nextCursor && button('query', 'Next sub-agents', '', ['children', family.nextCursor])}${
+    mut(`Showing ${family.children.length} of ${pluralize(childCount(family), 'sub-agent')}`)}</p>`;
+}
+
 /** The section is omitted if the task has no children. */
 export function childrenSection(family, query) {
-  const total = Object.values(family.counts).reduce((sum, count) => sum + count, 0);
-  const pager = h`<p class="pager">${query.children && button('query', 'First', '', ['children', ''])}${
-    family.nextCursor && button('query', 'Next', '', ['children', family.nextCursor])}</p>`;
-  const content = h`${tree(family, query)}${pager}`;
+  const total = childCount(family);
+  const content = h`${tree(family, query)}${childPager(family, query)}`;
   return total > 0 && section('Children', content, mut(num(total)), 'family');
 }

@@ -7,6 +7,7 @@ import { taskName } from '../../lib/names.js';
 import { pageOf } from '../common/lists.js';
 import { add } from '../limits/spending.js';
 import { forkButton } from './debug_actions.js';
+import { childPager } from './family.js';
 import { interval, scaleLabel, scaleOf, stepBar } from './step_bars.js';
 import { contentPanel, recordName, rowToggle } from './step_content.js';
 import { accepts, isUnfinished } from './task_actions.js';
@@ -103,14 +104,17 @@ function figures(row) {
   ];
 }
 
-/** Links to the slowest and the costliest call, which could be on any page. */
-function extremes(rows, task, query) {
+/** Links to the slowest call, the costliest call and the first sub-agent, which could be on any page. */
+function notableLinks(rows, task, query) {
+  const linkTo = (row, text, open = query.open) =>
+    link(to('tasks', task.id, { ...query, stepsPage: Math.floor(rows.indexOf(row) / PAGE) + 1, open }), text);
   const calls = rows.filter((row) => row.kind === 'model' || row.kind === 'step');
-  return Object.entries({ Slowest: 'durationMs', Costliest: 'cost' }).map(([title, field]) => {
+  const extremes = Object.entries({ Slowest: 'durationMs', Costliest: 'cost' }).map(([title, field]) => {
     const [top] = calls.filter((row) => row[field]).sort((a, b) => b[field] - a[field]);
-    const stepsPage = Math.floor(rows.indexOf(top) / PAGE) + 1;
-    return top && link(to('tasks', task.id, { ...query, stepsPage, open: top.number }), `${title}: step ${top.number}`);
+    return top && linkTo(top, `${title}: step ${top.number}`, top.number);
   });
+  const subAgent = rows.find((row) => row.child);
+  return [...extremes, subAgent && linkTo(subAgent, 'Sub-agents')];
 }
 
 function recordTable(placed, children, contents, task, query) {
@@ -135,7 +139,7 @@ function recordTable(placed, children, contents, task, query) {
       contents.has(row.number) && [`${row.number}/opened`, opened(row)],
     ].filter(Boolean))];
   });
-  const shortcuts = pager && h`<div class="shortcuts">${pager}${extremes(all, task, query)}</div>`;
+  const shortcuts = pager && h`<div class="shortcuts">${pager}${notableLinks(all, task, query)}</div>`;
   return h`${shortcuts}${table([...COLUMNS, ...(canRewind ? ['!Action'] : []), 'Timeline'], lines)}${pager}`;
 }
 
@@ -184,10 +188,9 @@ export function historySection(history, contents, family, task, query) {
   const send = accepts(task, 'send') && button('sendMessage', 'Send message…', 'more', [task.id], 'work');
   const kept = history.keptUntil &&
     h`<p class="note">Its content is kept until ${time(history.keptUntil)}, unless the job is deleted first.</p>`;
-  const others = (family?.nextCursor || query.children) &&
-    h`<p class="note">This list has only the sub-agents on the current page of Children.</p>`;
+  const others = family && childPager(family, query);
   const rows = (placed.length > 0 || children.length > 0) && recordTable(placed, children, contents, task, query);
   const own = placed.filter((record) => !record.isCopy);
   const messages = h`${pendingNote(history, task)}${discardedNote(history, task)}`;
-  return section('Steps', h`${own.length > 0 && totals(own)}${rows}${others}${kept}${messages}`, send, 'calls');
+  return section('Steps', h`${own.length > 0 && totals(own)}${others}${rows}${kept}${messages}`, send, 'calls');
 }
