@@ -196,7 +196,7 @@ def test_page_streams_a_chat_through_reloads_a_lost_connection_a_kill_a_question
         service.is_finishing.set()
         shows("Lisbon", "Tuesday", "read_pageLisbonread_pageTuesday")
         expect(page.locator("footer")).to_have_text("$0.0024")
-        earlier += ["Lisbon", "Lisbon", "Tuesday", "Tuesday"]
+        earlier += ["Lisbon", "read_pageLisbon", "Tuesday", "read_pageTuesday"]
         page.reload()
         shows()
 
@@ -214,8 +214,9 @@ def test_page_streams_a_chat_through_reloads_a_lost_connection_a_kill_a_question
         service.worker.kill()
         service.is_finishing.set()
         service.start_worker()
+        eventually(lambda: "Fly booked" in service.replies(), what="the new worker's reply")
         shows("Fly", "bookFly booked")
-        earlier += ["Fly", "Fly booked"]
+        earlier += ["Fly", "bookFly booked"]
 
         expect(tab.button("Stop")).to_be_hidden()
         service.is_finishing.clear()
@@ -272,7 +273,7 @@ def test_page_keeps_unsent_text_orders_a_message_after_stop_and_notices_a_retry(
         tab.button("Send").click()
         expect(tab.button("Send")).to_be_disabled()
         stops[0].continue_()
-        expect(articles).to_have_text([*stopped, "Porto", re.compile(r"Porto$")])
+        expect(articles).to_have_text([*stopped, "Porto", "read_pagePorto"])
 
 
 def places_with_secret(service, cluster, ids):

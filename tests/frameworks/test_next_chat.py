@@ -1,7 +1,6 @@
 """The TypeScript chat of sdk/examples/chat works as a Next.js application, in production and under `next dev`."""
 
 import json
-import re
 import shutil
 import signal
 import subprocess
@@ -79,8 +78,7 @@ def say(tab, text):
 
 
 def turn(text):
-    """Return the messages of a turn. One that has ended before the page has read its stream shows no tool."""
-    return [text, re.compile(f"^(read_page)?{text}$")]
+    return [text, f"read_page{text}"]
 
 
 def test_built_server_exits_at_sigterm_and_the_page_resumes_from_the_next(service, project, port, tab):

@@ -9,7 +9,8 @@ type Message = { chat: string; number: number; text: string };
 new Meter('openai', { provider: 'openai', budget: '5' }).instrument();
 
 const load = runstate.step(db.transcript, { name: 'load' });
-const setReply = (number: number, reply: string) => db.setReply(number, reply, runstate.context()!.jobId!);
+const setReply = (number: number, reply: string, called: string[]) =>
+  db.setReply(number, reply, called, runstate.context()!.jobId!);
 const save = runstate.step(setReply, { name: 'save' });
 const readPage = runstate.step(() => 'Flights leave daily.', { name: 'read_page' }); // stands for a browser
 const askToBook = async () => ((await runstate.ask('Book flight AZ 421?')) === true ? 'booked' : 'declined');
@@ -22,9 +23,11 @@ async function turn(message: Message): Promise<string> {
   const openai = new OpenAI(); // here, so that building and running the web server needs no key
   const earlier = await load(message.chat, message.number);
   const messages: OpenAI.ChatCompletionMessageParam[] = [...earlier, { role: 'user', content: message.text }];
+  const called: string[] = []; // the tools since the last saved reply
   for (;;) {
     const reply = await openai.chat.completions.stream({ model: 'gpt-4o-mini', messages, tools }).finalMessage();
     messages.push(reply);
+    for (const call of reply.tool_calls ?? []) if (call.type === 'function') called.push(call.function.name);
     let followUp: Message | null = null;
     for (const call of reply.tool_calls ?? []) {
       if (call.type !== 'function') continue;
@@ -33,7 +36,7 @@ async function turn(message: Message): Promise<string> {
       messages.push({ role: 'tool', tool_call_id: call.id, content });
     }
     const isAnswered = !reply.tool_calls?.length;
-    if (isAnswered) await save(message.number, reply.content ?? '');
+    if (isAnswered) await save(message.number, reply.content ?? '', called.splice(0));
     followUp ??= await runstate.receive<Message>('follow-up', { timeout: 0, close: isAnswered });
     if (followUp) {
       message = followUp;

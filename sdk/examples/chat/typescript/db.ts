@@ -12,6 +12,7 @@ type Row = [
   reply: string | null,
   state: string | null,
   note: string | null,
+  tools: string,
 ];
 type Message = { role: 'user' | 'assistant'; content: string };
 
@@ -21,6 +22,7 @@ function query<T>(sql: string, ...values: SQLInputValue[]): T[] {
 }
 
 query('CREATE TABLE IF NOT EXISTS messages (chat, id, text, job, reply, state, note, UNIQUE (chat, id))');
+query('CREATE TABLE IF NOT EXISTS tools (number INTEGER PRIMARY KEY, names)'); // that were called for a reply
 
 /** Stores a message unless it exists. Returns its number and its job. */
 export async function add(chat: string, id: string, text: string): Promise<[number, string | null]> {
@@ -33,7 +35,8 @@ export async function setJob(number: number, jobId: string): Promise<void> {
 }
 
 /** Stores the job too, in case the web server has died before `setJob`. */
-export async function setReply(number: number, reply: string, jobId: string): Promise<void> {
+export async function setReply(number: number, reply: string, tools: string[], jobId: string): Promise<void> {
+  query('REPLACE INTO tools VALUES (?, ?)', number, JSON.stringify(tools));
   query('UPDATE messages SET reply = ?, job = ? WHERE rowid = ?', reply, jobId, number);
 }
 
@@ -47,7 +50,9 @@ export async function lastJob(chat: string): Promise<string | null> {
 }
 
 export async function rows(chat: string): Promise<Row[]> {
-  return query<Row>('SELECT id, text, job, reply, state, note FROM messages WHERE chat = ? ORDER BY rowid', chat);
+  const columns = "id, text, job, reply, state, note, coalesce(names, '[]')";
+  const tables = 'messages LEFT JOIN tools ON number = messages.rowid';
+  return query<Row>(`SELECT ${columns} FROM ${tables} WHERE chat = ? ORDER BY messages.rowid`, chat);
 }
 
 /** Returns the last 20 rows before a message, in the model's format, without the text that a turn has failed on. */

@@ -22,16 +22,25 @@ app.use(async (c, next) => {
   await next();
 });
 
+// The parts of a message for `useChat`.
+const textPart = (text: string) => ({ type: 'text', text });
+const finishedCall = (name: string, at: number) => ({
+  type: `tool-${name}`,
+  toolCallId: String(at),
+  state: 'output-available',
+});
+const end = (state: string) => ({ type: 'data-end', data: { state } });
+
 app.get('/messages', async (c) => {
   const rows = await db.rows(c.var.chat);
   const [, , lastJob, lastReply] = rows.at(-1) ?? [];
-  const end = (state: string) => ({ type: 'data-end', data: { state } });
   const messages = [];
-  for (const [id, text, job, reply, state, note] of rows) {
-    messages.push({ id, role: 'user', parts: [{ type: 'text', text }] });
+  for (const [id, text, job, reply, state, note, tools] of rows) {
+    messages.push({ id, role: 'user', parts: [textPart(text)] });
     if (job !== null && job === lastJob && lastReply === null) continue; // the stream has an unfinished turn
     const response = { id: `${id}-reply`, role: 'assistant' };
-    if (reply !== null) messages.push({ ...response, parts: [{ type: 'text', text: reply }, end('succeeded')] });
+    const calls = (JSON.parse(tools) as string[]).map(finishedCall);
+    if (reply !== null) messages.push({ ...response, parts: [...calls, textPart(reply), end('succeeded')] });
     else if (job === null) messages.push({ ...response, parts: [end('not sent')] });
     else if (state !== null) messages.push({ ...response, parts: [...toolsIn(note), end(state)] });
   }
