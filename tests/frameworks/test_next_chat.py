@@ -72,7 +72,8 @@ def serving(command, service, project, port):
 
 
 def say(tab, text):
-    expect(tab.page.locator("footer")).not_to_have_text("$0")  # the page has been hydrated
+    # The page has been hydrated once it shows a cost. `next dev` compiles the routes for that request.
+    expect(tab.page.locator("footer")).not_to_have_text("$0", timeout=HANG_SECONDS * 1000)
     tab.page.get_by_role("textbox").fill(text)
     tab.button("Send").click()
 
