@@ -1,4 +1,4 @@
-"""Mock providers that play the lead and the sub-agents of the example service and of the README."""
+"""Mock providers that play the lead and the sub-agents of the example service, and answer the manual's agents."""
 
 from dataclasses import replace
 
@@ -23,6 +23,8 @@ TIDE_REPORT = (
 
 def prompt_of(body: Json) -> str:
     """Return the last user message of a request."""
+    if isinstance(body["input"], str):
+        return body["input"]
     return str([item for item in body["input"] if item.get("role") == "user"][-1]["content"])
 
 

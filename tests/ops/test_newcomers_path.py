@@ -78,8 +78,10 @@ def programs_of(page):
 
 
 def follow_readme(newcomer):
-    (swarm,) = programs_of(README)
-    assert newcomer.run(swarm, typed="y")[-1] == "Publish? [y/n] published"
+    agent, batch, _ = programs_of(README)
+    assert newcomer.run(agent, typed="y")[-1] == "Send it? [y/n] Notes on: Answer this ticket: Where is order 17?"
+    (newcomer.directory / "tickets.txt").write_text("Help!")
+    assert newcomer.run(batch) == ["Help! Notes on: Is this urgent? Say yes or no: Help!"]
 
 
 def follow_quickstart(newcomer):

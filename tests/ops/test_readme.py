@@ -1,28 +1,28 @@
-"""Run the swarm of the README with its one command."""
+"""Run the three examples of the README with their commands."""
 
 import json
 from dataclasses import replace
 from decimal import Decimal
 
 from chaos.harness.builds import ROOT
-from chaos.testbed.agent_provider import TOPICS, AgentProvider
+from chaos.testbed.agent_provider import AgentProvider
 from tests.integration.support.doc_examples import Block, blocks, reader, run
 from tests.quiet import LOCAL_CLUSTER, MOCK_HOST
 
-SPENDING = "runstate up -- runstate spending --json > spending.json"
+DRAFT = "Notes on: Answer this ticket: Where is order 17?"
+SPENDING = Block("sh", "runstate up -- runstate spending --json > spending.json")
 
 
-def test_swarm_makes_each_call_once_and_is_charged_its_bill_although_every_job_is_replayed(tmp_path):
-    swarm, start = blocks(ROOT / "README.md")
-    checked = swarm.text.replace("serve, daemon", 'serve, kwargs={"check_replay": True}, daemon')
-    assert checked != swarm.text
-    (tmp_path / swarm.file).write_text(checked)
+def test_examples_make_each_call_once_and_are_charged_their_bill(tmp_path):
+    agent, run_agent, batch, run_batch, replay, run_replay = blocks(ROOT / "README.md")
+    for program in (agent, batch, replay):
+        (tmp_path / program.file).write_text(program.text)
+    approve = replace(run_agent, text=f"echo y | {run_agent.text}", printed=f"{DRAFT}\nSend it? [y/n] {DRAFT}")
+    run_batch = replace(run_batch, printed="… Notes on: Is this urgent? …\n" * 2)
     with AgentProvider() as provider:
         environ = reader({"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
-        notes = ["researchers: Notes on: … for “What causes tides?”"] * len(TOPICS)
-        printed = "\n".join([*notes, "A mock report on “What causes tides?”.", "Publish? [y/n] published"])
-        start = replace(start, text=f"echo y | {start.text}", printed=printed)
-        run([start, Block("sh", SPENDING)], environ, tmp_path, warns=[MOCK_HOST, LOCAL_CLUSTER])
-    (spent,) = json.loads((tmp_path / "spending.json").read_text())
-    assert spent["calls"] == len(provider.requests) == 2 + len(TOPICS)
-    assert Decimal(spent["amount"]) == provider.bill
+        commands = [approve, run_batch, run_batch, run_replay, SPENDING]
+        run(commands, environ, tmp_path, warns=[MOCK_HOST, LOCAL_CLUSTER])
+    spending = json.loads((tmp_path / "spending.json").read_text())
+    assert sum(row["calls"] for row in spending) == len(provider.requests) == 3
+    assert sum(Decimal(row["amount"]) for row in spending) == provider.bill
