@@ -7,7 +7,6 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from chaos.testbed.llm_provider import replies
-from tests.frameworks.conftest import GUIDE
 from tests.frameworks.environments import NODE_PACKAGES
 from tests.frameworks.recipe_workers import (
     EXPECTED_WARNINGS,
@@ -40,6 +39,28 @@ async function fail({ order }: { order: string }): Promise<string> {
   if (errors.delete(order)) throw error;
   return 'refunded';
 }
+"""
+WHOLE_APPLICATION = """\
+import uuid
+
+from openai import OpenAI
+
+import runstate
+
+runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="5").instrument()
+client = OpenAI()
+
+
+@runstate.step
+def browse(task: str) -> str:  # stands for the application
+    prompt = f"You are in tab {uuid.uuid4()}. {task}"
+    return client.responses.create(model="gpt-4o-mini", input=prompt, max_output_tokens=200).output_text
+
+
+@runstate.agent("errands", stream=True, repeatable_tools=["*"])  # its tools are not steps
+def errand(task: str) -> str:
+    offer = browse(task)
+    return offer if runstate.ask({"accept": offer}) is True else "rejected"
 """
 # The application first lets the model call a tool, which is no step. The worker runs where `openai` is installed.
 APPLICATION_WITH_A_TOOL = """
@@ -161,11 +182,10 @@ def test_the_error_of_a_tool_reaches_its_job(title, start_worker, provider, tmp_
 
 
 def whole_application(folder, old="", new=""):
-    """Return the command of a worker that runs the guide's example, with one replacement."""
-    (block,) = GUIDE["Whole applications"]
-    assert old in block.text
+    """Return the command of a worker that runs an application in one step, with one replacement."""
+    assert old in WHOLE_APPLICATION
     options = 'stream=True, pause_after=0, attempts=2, backoff=0, lease="10m"'
-    program = block.text.replace(old, new).replace("stream=True", options)
+    program = WHOLE_APPLICATION.replace(old, new).replace("stream=True", options)
     return write_worker("OpenAI Agents SDK", f"{program}runstate.serve()\n", folder)
 
 

@@ -119,14 +119,6 @@ def test_pydantic_ai_control_flow_uses_no_attempt() -> None:
     assert research.forget(company="a")
 
 
-def test_the_tenant_recipe_keeps_tenants_apart(load) -> None:
-    from pydantic_ai import Agent
-
-    agent = Agent(pydantic_model(), tools=[load("Tenants").invoices], deps_type=int)
-    for tenant in (1, 2):
-        assert f"from tenant {tenant} " in agent.run_sync("Go", deps=tenant).output
-
-
 def test_the_data_in_each_frameworks_context_is_in_the_key(load, loop) -> None:
     import pydantic_ai
     from agents import Agent, RunContextWrapper, Runner, function_tool

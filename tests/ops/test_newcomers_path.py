@@ -102,8 +102,7 @@ def follow_durable_and_subagents(newcomer):
     first_worker = newcomer.start(worker)
     assert newcomer.run(producer) == [SHIPPED]
 
-    briefing, lead = programs_of(DOCS / "subagents.md")
-    assert newcomer.run(briefing) == briefing.printed.splitlines()
+    (lead,) = programs_of(DOCS / "subagents.md")
     newcomer.save(lead)
     assert first_worker.alive, first_worker.log_tail()
     assert first_worker.terminate() == 0
@@ -114,13 +113,13 @@ def follow_durable_and_subagents(newcomer):
 
 
 def follow_messages(newcomer):
-    discount, _ = programs_of(DOCS / "messages.md")
+    (discount,) = programs_of(DOCS / "messages.md")
     for _ in range(2):  # a stored job would have no question to wait for
         assert newcomer.run(discount) == discount.printed.splitlines()
 
 
 def follow_streaming(newcomer):
-    chat, watch, guarded, routes = programs_of(DOCS / "streaming.md")
+    chat, watch, routes = programs_of(DOCS / "streaming.md")
     newcomer.save(chat)
     texts = defaultdict(str)
     for line in newcomer.run(watch):
@@ -129,7 +128,7 @@ def follow_streaming(newcomer):
     assert list(texts) == ["geographers", "comparisons"]
     assert sorted(re.findall("Nile|Amazon", texts["geographers"])) == ["Amazon", "Nile"]
     assert texts["comparisons"] == "Notes on: Compare: ['Notes on: The Nile', 'Notes on: The Amazon']"
-    assert newcomer.run(guarded) == newcomer.run(routes) == []
+    assert newcomer.run(routes) == []
 
 
 def follow_service(running):

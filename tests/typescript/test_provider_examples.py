@@ -34,6 +34,16 @@ CALL_OF_A_NEW_MODEL = """const usage = { inputTokens: 1_000_000, outputTokens: 0
 const meter = new Meter('openai', { budget: 50, provider: 'openai' });
 await meter.call('new-model', (call) => call.reportUsage(usage), { inputTokens: 1 });
 """
+STREAMING_HANDLER = """import { streamText } from 'ai';
+async function stream(prompt: string): Promise<string> {
+  const abortSignal = runstate.context()?.signal;
+  const result = streamText({ model, tools, prompt, stopWhen, abortSignal, maxOutputTokens: 200 });
+  for await (const part of result.stream) {
+    if (part.type === 'error') throw part.error;
+  }
+  return result.text;
+}
+"""
 TOOL_ERRORS = {
     "postponed": ("runstate.queue('tickets', runAgent, { attempts: 1 })", "RetryLater(0)"),
     "failed": ("runstate.agent('tickets', runAgent, { backoff: 0 })", "TypeError('bug')"),
@@ -60,14 +70,6 @@ EXTENSIONS = {
         }
         const use = () => solve('Seat 12A.');""",
         "confirmation of …",
-    ),
-    "session": (
-        """const handle = (text: string) => answer({ chat: 'acme', text });
-        async function use() {
-          for (const text of ['Hello', 'And then?']) await solve(text);
-          return load('acme').map(({ role, content }) => (role === 'user' ? content : role)).join();
-        }""",
-        "Hello,assistant,tool,assistant,And then?,assistant",
     ),
 }
 
@@ -101,10 +103,10 @@ def ai_sdk(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="module")
 def programs() -> dict[str, list[Block]]:
     """The programs of each test, by the name of their folder in `project`."""
-    recipe, stream, mcp, session = examples_in("frameworks.md")
+    recipe, mcp = examples_in("frameworks.md")
     prices, context = examples_in("reference/llm.md")
-    extensions = {"stream": stream, "mcp": mcp, "context": context, "session": session}
-    answering = [*examples_in("llm.md", "../../sdk/typescript/README.md"), recipe]
+    extensions = {"stream": Block("ts", STREAMING_HANDLER), "mcp": mcp, "context": context}
+    answering = [*examples_in("../../sdk/typescript/README.md"), recipe]
     (endpoint,) = examples_in("endpoint.md")
     return {
         "answers": [replace(block, text=block.text.replace(*CHECKED), printed=ANSWER) for block in answering],
@@ -129,7 +131,7 @@ def project(ai_sdk: str, programs: dict[str, list[Block]], tmp_path_factory: pyt
 
 
 def test_examples_print_the_answer_and_are_charged_the_bill(programs, project):
-    assert len(programs["answers"]) == 3
+    assert len(programs["answers"]) == 2
     with runstate.testing.server() as server, Provider() as provider:
         provider.configure(text=ANSWER)
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
@@ -171,11 +173,11 @@ def test_an_mcp_tool_of_the_ai_sdk_acts_once_although_its_job_is_replayed(progra
         assert (opened(), len(provider.requests)) == (1, 2)
 
 
-@pytest.mark.parametrize("name", ["context", "session"])
-def test_the_state_of_an_ai_sdk_agent_is_the_same_in_a_replay(programs, project, name):
+def test_the_state_of_an_ai_sdk_agent_is_the_same_in_a_replay(programs, project):
     with runstate.testing.server() as server, Provider() as provider:
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
-        run(programs[name], reader({**server.environ(), **mock}, "default"), project / name, warns=[MOCK_HOST])
+        environ = reader({**server.environ(), **mock}, "default")
+        run(programs["context"], environ, project / "context", warns=[MOCK_HOST])
 
 
 def test_endpoint_example_meters_a_subprocess(programs, project, tmp_path):

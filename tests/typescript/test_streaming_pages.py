@@ -19,7 +19,7 @@ from tests.quiet import MOCK_HOST, assert_quiet
 
 pytestmark = pytest.mark.slow
 
-AGENTS, WATCH, TYPESCRIPT, GUARDED, ROUTES, PAGE = blocks(DOCS / "streaming.md")
+AGENTS, WATCH, TYPESCRIPT, ROUTES, PAGE = blocks(DOCS / "streaming.md")
 ANSWER = "The Nile is longer."
 ASKING_AGENT = """
 import runstate
@@ -77,19 +77,6 @@ def test_first_program_prints_the_lead_and_its_sub_agents_piece_by_piece(memory,
     assert len(leads) > 1
     assert "".join(leads) == ANSWER * 3
     assert sum(len(text) for queue, text in pieces if queue == "geographers") == 2 * len(ANSWER * 3)
-
-
-def test_guardrail_stays_out_of_the_stream(memory, tmp_path):
-    (tmp_path / AGENTS.file).write_text(AGENTS.text)
-    watch = WATCH.text.replace("from chat import answer", GUARDED.text).replace("answer.send([", "helpdesk.send(str([")
-    command = [sys.executable, "-c", watch.replace("]).stream", "])).stream")]
-    with Provider() as provider:
-        provider.configure(text="Yes.")
-        environ = reader(
-            memory.environ() | {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}, "default"
-        )
-        printed = subprocess.check_output(command, cwd=tmp_path, env=environ, text=True, timeout=HANG_SECONDS)
-    assert printed == "helpdesk Yes.\n"
 
 
 @pytest.mark.skipif(browser_path() is None, reason="no Chromium here; on Debian: apt-get install chromium")

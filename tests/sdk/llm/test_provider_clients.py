@@ -27,7 +27,7 @@ CALLS = {
 both = pytest.mark.parametrize("sync", [True, False], ids=["sync", "async"])
 both_providers = pytest.mark.parametrize("api", ["chat.completions", "messages"])
 
-MANUAL = """\
+INSTRUMENTED_AGENT = """\
 from threading import Thread
 
 import runstate
@@ -183,9 +183,9 @@ def run_program(program, provider):
     return done.stdout, done.stderr
 
 
-def test_the_example_of_the_manual(cluster, provider):
+def test_an_instrumented_agent_is_charged_its_bill(cluster, provider):
     provider.configure(text="The Nile.")
-    printed, warned = run_program(MANUAL, provider)
+    printed, warned = run_program(INSTRUMENTED_AGENT, provider)
     assert printed == "The Nile.\n"
     assert re.fullmatch(f"runstate: {MOCK_HOST}.*\n", warned)
     assert cluster.money("openai") == (provider.bill, 0)
