@@ -14,7 +14,7 @@ from tests.quiet import MOCK_HOST, assert_quiet, showing_warnings
 pytestmark = pytest.mark.slow
 
 ROWS = 22
-SUMMARY = r"^runstate: (\d+ of |estimate for all)"
+SUMMARY = r"^runstate: (\d+/\d+ rows|the reused rows|estimate for all)"
 
 
 def test_each_step_pays_only_for_its_new_rows(memory, provider, tmp_path):

@@ -573,7 +573,8 @@ class Queue(Generic[I, R]):
         inputs share a job. Leaving the loop withdraws the jobs that have not started. A bad row fails alone.
 
         The loop raises `BudgetExceededError` at a spent cap, and continues there after a top-up. It raises
-        `TaskFailedError` after `max_failures`, and `StoppedError` if the run has ended.
+        `TaskFailedError` after `max_failures`, `StoppedError` for an unfinished row of a run that has ended, and
+        `ConfigError` if no worker has ever served the queue.
 
         Args:
             inputs: Any iterable, or a data frame of pandas or Polars. It is read only while the window has room.
@@ -583,6 +584,7 @@ class Queue(Generic[I, R]):
             retry_failed: Whether to retry the jobs that had failed or were cancelled before their row was sent.
             max_failures: The number of jobs that must fail in a row to stop the sending, or `None` for no limit.
             total: The number of rows for which the time and the spending are estimated. Defaults to `len(inputs)`.
+                If there are fewer inputs, the loop is a dry run, which waits for only two attempts of a row.
             progress: Whether to show the progress on a terminal and in a notebook.
 
         Raises:

@@ -44,7 +44,6 @@ from runstate.runs.spending import read_run_total
 POLL_INTERVAL_SECONDS = 5.0
 WATCH_AFTER_SHARE = 0.2  # of that interval; the run is joined by then, and most calls have ended
 GENERATED_KEY = "runstate:"  # begins the key that a durable job gives to a child without one
-BATCH_KEY = "runstate:map:"  # begins the key of a batch's run, whose rows are separate requests
 
 _ID_SHAPE = re.compile(r"scp_[0-9a-f]{20}")
 

@@ -14,6 +14,7 @@ from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.runs import ended_keys
 from runstate_statemachine.runs.state import (
     ACTIVE,
+    BY_BATCH,
     BY_KEY,
     BY_NAME,
     CANCELLED,
@@ -25,6 +26,7 @@ from runstate_statemachine.runs.state import (
     RUNS,
     Run,
     add,
+    batch_digest,
     effective,
     end,
     find,
@@ -73,6 +75,8 @@ class CreateScope(Request, frozen=True):
 
     `key` identifies a child among those of its parent. `tags` cannot be changed later, and descendants inherit them.
     With `sharesCap`, a child that has a key still counts for its parent's total in a budget per run.
+
+    `batch` identifies a child that holds the rows of a batch, and takes the place of `key`.
     """
 
     name: Name | None = None
@@ -82,6 +86,7 @@ class CreateScope(Request, frozen=True):
     key: Key | None = None
     tags: Annotated[dict[TagName, TagValue], Meta(max_length=TAGS_MAX)] | None = None
     shares_cap: bool = False
+    batch: Id | None = None
 
 
 class JoinRun(Request, frozen=True):
@@ -125,7 +130,7 @@ class ScopeView(Response, frozen=True):
     has ended, or ACTIVE if none has.
 
     `key` and `tags` are present if the run has them, and `tags` includes the inherited ones. `endedAt` is when the run
-    itself ended. `group` is true for the run of a task group.
+    itself ended. `group` is true for the run of a task group, and `batch` for that of a batch.
     """
 
     id: str
@@ -139,6 +144,7 @@ class ScopeView(Response, frozen=True):
     tags: dict[str, str] | UnsetType = UNSET
     ended_at: str | UnsetType = UNSET
     group: bool | UnsetType = UNSET
+    batch: bool | UnsetType = UNSET
 
 
 class Scopes(Response, frozen=True):
@@ -160,6 +166,7 @@ def _view(view: View, run: Run) -> ScopeView:
         tags=tags_of(view, run) or UNSET,
         ended_at=time_text(run.ended_at_ms) if current and run.ended_at_ms is not None else UNSET,
         group=(current and run.belongs_to_group) or UNSET,
+        batch=run.batch is not UNSET or UNSET,
     )
 
 
@@ -171,7 +178,7 @@ def _view(view: View, run: Run) -> ScopeView:
     statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created", *END_EVENTS.values()),
-    later_fields={"key": 3, "tags": 3, "shares_cap": 9},
+    later_fields={"key": 3, "tags": 3, "shares_cap": 9, "batch": 9},
 )
 def create(context: Context, request: CreateScope) -> ScopeView:
     """Create a run, or return the child that has this key.
@@ -180,7 +187,12 @@ def create(context: Context, request: CreateScope) -> ScopeView:
     child in any state. If that was purged before the end of its retention period, the response is an empty run that has
     ended. Fails with CONFLICT if the parent has reached its `childLimit`, or if the existing child lacks one of the
     `tags`.
+
+    A `batch` also refers to its run in any state, until that is purged. It is found even in an ended predecessor of
+    the parent: one with the same keys and tags, under a top-level run of the same name.
     """
+    if request.batch is not None and (found := _find_batch(context, request, request.batch)) is not None:
+        return _view(context, found)
     if request.key is not None and (found := _find_by_key(context, request)) is not None:
         return _view(context, found)
     parent = None if request.parent_id is None else require_active(context, request.parent_id)
@@ -198,6 +210,7 @@ def create(context: Context, request: CreateScope) -> ScopeView:
         key=request.key,
         tags=tags,
         shares_cap=request.shares_cap,
+        batch=request.batch,
     )
     if ended_key is not None:
         return _view(context, ended_keys.pass_to(context, ended_key, run))
@@ -219,6 +232,14 @@ def _find_by_key(context: Context, request: CreateScope) -> Run | None:
             text = f"the child run with key {request.key!r} already exists with {has}, not {name}={value!r}"
             raise ApiError(CONFLICT, f"{text}; tags cannot change, so use another key", scopeId=run.id)
     return run
+
+
+def _find_batch(context: Context, request: CreateScope, batch: str) -> Run | None:
+    if request.parent_id is None or request.key is not None:
+        raise ApiError(VALIDATION_FAILED, "batch: needs parentId, and cannot be combined with key")
+    context.keyed = None  # as for a key
+    run = context.rows(RUNS).find(BY_BATCH, batch_digest(context, find(context, request.parent_id), batch))
+    return None if run is None or is_hidden(context, run.id) else run
 
 
 def _own_tags(inherited: dict[str, str], given: dict[str, str]) -> tuple[tuple[str, str], ...]:

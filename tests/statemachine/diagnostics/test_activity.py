@@ -1,4 +1,4 @@
-"""What a batch asks of the cluster: why its rows wait, the events of one queue, and the withdrawal of rows."""
+"""What a batch asks of the cluster: its run, why its rows wait, the events of one queue, and the withdrawal of rows."""
 
 import pytest
 
@@ -6,6 +6,8 @@ from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS
 from tests.statemachine.diagnostics.test_progress import nack, submit, wait_for_limit
 from tests.statemachine.primitives.streams.test_streams import Writers
 from tests.statemachine.support.family import LEASE_MS
+
+IDLE = {"busy": 0, "waits": [], "refused": [], "retrying": [], "unserved": []}
 
 
 @pytest.fixture
@@ -19,26 +21,30 @@ def activity(jobs):
 
 def test_activity_says_what_a_job_waits_for(jobs):
     task = submit(jobs, "row")
-    assert activity(jobs) == {"busy": 0, "waits": [], "refused": []}
+    assert activity(jobs) == IDLE
     jobs.settle(NO_WORKER_MS)
     assert activity(jobs)["waits"] == ["1 job waits for a worker to serve the queue 'agents'"]
+    assert activity(jobs)["unserved"] == ["agents"]
     jobs.admit()
     jobs.settle(LEASE_MS // 3)
-    assert activity(jobs) == {"busy": 1, "waits": [], "refused": []}
+    assert activity(jobs) == IDLE | {"busy": 1}
     wait_for_limit(jobs, "quota", task)
     assert activity(jobs)["waits"] == ["1 job waits for the limit 'scarce'"]
     jobs.settle(LEASE_MS // 3)
     assert activity(jobs)["waits"] == ["1 job waits for the lease of an unresponsive worker to expire"]
     nack(jobs, task, retry=True, delay_ms=5000)
     assert activity(jobs)["waits"] == ["1 job waits for a retry, such as after PRIVATE"]
+    assert activity(jobs)["retrying"] == [{"taskId": task, "attempt": 1, "error": "PRIVATE"}]
+    jobs.settle(5000)
+    jobs.settle(NO_WORKER_MS)
+    assert activity(jobs) == IDLE | {"waits": ["1 job waits for a worker to serve the queue 'agents'"]}
 
 
 def test_activity_lists_a_sub_agent_that_a_budget_has_refused_until_it_is_ready_again(jobs):
     lead = jobs.start("lead")
     member = jobs.start("member", parent_id=lead)
     nack(jobs, member, retry=True, delay_ms=5000, cause={"code": "INSUFFICIENT_BUDGET", "budget": "openai"})
-    assert activity(jobs) == {
-        "busy": 0,
+    assert activity(jobs) == IDLE | {
         "waits": ["1 job waits for money in the budget 'openai'"],
         "refused": [member],
         "refusal": {"budget": "openai", "message": "PRIVATE"},
@@ -67,3 +73,19 @@ def test_only_a_job_that_was_never_delivered_is_withdrawn(jobs):
     ]
     assert states == ["RUNNING", "PENDING", "CANCELLED"]
     assert jobs.do("tasks.retry", task_id=unstarted)["state"] == "PENDING"
+
+
+def test_batch_is_found_under_the_same_names_keys_and_tags_until_it_is_purged(jobs):
+    def start(name="script", customer="acme", *, is_joined=True):
+        root = jobs.do("runs.join" if is_joined else "scopes.create", name=name)["id"]
+        parent = jobs.do("scopes.create", parent_id=root, key="r1", tags={"customer": customer})["id"]
+        batch = jobs.do("scopes.create", parent_id=parent, batch="v1")["id"]
+        jobs.do("scopes.complete", scope_id=root)
+        return root, batch
+
+    root, first = start()
+    assert start()[1] == first
+    others = [start("other"), start(customer="globex"), start(is_joined=False), start(is_joined=False)]
+    assert len({first, *(batch for _, batch in others)}) == 5
+    jobs.do("purges.create", scope_id=root)
+    assert start()[1] != first

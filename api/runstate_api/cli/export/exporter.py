@@ -213,7 +213,7 @@ def _tree_lines(view: View, runs: set[str], named: NamedGroups) -> Iterator[Line
             yield from chain(named.opening_lines(group), limits.get(scope.id, ()), named.finished_lines(group))
             if scope.id not in runs:
                 yield from named.closing_lines(group)
-        elif scope.id in runs or (scope.key and scope.parent_id in runs and not scope.purged):
+        elif scope.id in runs or (scope.can_reopen and scope.parent_id in runs and not scope.purged):
             yield _run_line(view, scope)
             yield from limits.get(scope.id, ())
 
@@ -231,6 +231,7 @@ def _run_line(view: View, run: Run) -> Line:
         key=run.key or None,
         tags=dict(run.tags) if run.tags else None,
         sharesCap=run.shares_cap or None,
+        batch=run.batch or None,
         state=None if state == run_state.ACTIVE else state,
     )
 

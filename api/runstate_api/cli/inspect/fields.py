@@ -55,7 +55,7 @@ build decline declined_by declined_head_id error_source leftovers needs_build ot
 failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans skip_sub_agents undo undoes
 undone unstreamed input_hash same_submission estimated_cost failure_received owner_only received
 job_options keyed_by partitioned ended_hook succeeded
-fork_of inherited keep_answers if_unstarted is_row
+fork_of inherited keep_answers if_unstarted is_row batch batch_digest
 """
 
 _KINDS = {

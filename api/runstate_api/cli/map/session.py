@@ -2,6 +2,7 @@
 
 import argparse
 import signal
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from datetime import timedelta
@@ -18,6 +19,10 @@ from runstate_api.cli.map.writing import input_cells, open_output
 
 EXIT_FAILED_ROWS = 1
 EXIT_AT_CAP = 75  # a temporary failure in sysexits.h
+_TOO_MANY_FAILURES = (
+    "the batch has stopped, because too many jobs in a row have failed. Fix the cause and run it again with "
+    "--retry-failed, or raise --max-failures."
+)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -37,7 +42,7 @@ def run(arguments: argparse.Namespace) -> int:
     connection = {"api_key": space.key, "space_id": space.id, "endpoints": space.endpoints, "proxy": arguments.proxy}
     try:
         with (
-            open_output(arguments.output, f"{arguments.queue}/{name}", columns, arguments.delimiter) as write,
+            open_output(arguments.output, f"{arguments.queue}/{name}", columns, arguments.delimiter, total) as write,
             runstate.Runstate(**connection, run=arguments.parent) as client,
             closing(rows()) as inputs,
         ):
@@ -46,9 +51,10 @@ def run(arguments: argparse.Namespace) -> int:
             _write_rows(batch, write)
     except runstate.BudgetExceededError as error:
         raise CommandError(str(error), EXIT_AT_CAP) from None
+    except runstate.TaskFailedError as error:
+        raise CommandError(f"{_TOO_MANY_FAILURES} The last error: {error.__cause__}") from None
     except runstate.RunstateError as error:
-        message = str(error).replace("retry_failed=True", "--retry-failed").replace("max_failures=", "--max-failures")
-        raise CommandError(message, EXIT_USAGE if isinstance(error, runstate.ConfigError) else EXIT_FAILED) from None
+        raise CommandError(str(error), EXIT_USAGE if isinstance(error, runstate.ConfigError) else EXIT_FAILED) from None
     except OSError as error:
         raise CommandError(f"failed to write {arguments.output}: {error}") from None
     if batch.progress.done < total:
@@ -80,16 +86,17 @@ def _write_rows(batch: runstate.Batch[Any, Any], write: Callable[[Mapping[str, A
 
 
 def _summarize(progress: runstate.BatchProgress) -> None:
-    spent = "".join(f", {amount:.4f} spent of budget {name!r}" for name, amount in progress.spent.items())
-    report(f"{progress.done} of {progress.total} rows have ended{spent}")
+    if not sys.stderr.isatty():  # a terminal has the bar
+        report(str(progress))
     if progress.reused:
-        report(f"{progress.reused} of them had ended before. After a change to the handler, pass a new --name.")
+        report("the reused rows had ended before. After a change to the handler, pass a new --name.")
     if progress.failed:
-        report(f"{progress.failed} of them failed, and the output has the errors. To retry them, pass --retry-failed.")
+        report("the output has the errors of the failed rows. To retry them, pass --retry-failed.")
 
 
 def _estimate(progress: runstate.BatchProgress) -> str:
     if progress.seconds_left is None:
-        return "there is no estimate, because no row has run this time. Pass a higher --limit."
-    costs = "".join(f"{amount:.4f} of budget {name!r}, and " for name, amount in progress.projected.items())
-    return f"estimate for all {progress.total} rows: {costs}{timedelta(seconds=round(progress.seconds_left))} more"
+        return "there is no estimate, because no row has run to its end. Pass a higher --limit."
+    costs = [f"{amount:.4f} {progress.currencies[name]} of {name!r}, " for name, amount in progress.projected.items()]
+    time = timedelta(seconds=round(progress.seconds_left))
+    return f"estimate for all {progress.total} rows: {''.join(costs)}{time} more"

@@ -96,7 +96,8 @@ def classify(
     refusal = _budget_refusal(inner)
     cause = _cause(refusal or _budget_refusal(_unwrap(error, implicit=True)))
     is_own = cause is not None and ("key" in cause or cause["exhausted"])
-    if never_started(error) and not is_own and _is_refusal(error):
+    stops_batch = refusal is not None and "stopsBatch" in refusal.details  # a returned job would hide the cap from it
+    if never_started(error) and not (is_own or stops_batch) and _is_refusal(error):
         return Verdict("return", "release", error, cause)
     is_final = (
         unstorable

@@ -48,7 +48,7 @@ from runstate.limits.once.call_keys import CallKey, KeyMaker
 from runstate.limits.once.held_keys import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
 from runstate.runs.implicit_steps import current_facts, home_of, unless_recorded
 from runstate.runs.owners import require_run
-from runstate.runs.run import BATCH_KEY, Run, used_run
+from runstate.runs.run import Run, used_run
 
 ATTEMPTS = 3
 ERROR_CHARACTERS = 2_000
@@ -193,8 +193,7 @@ class _OnceHooks(StackableHooks):
     async def _prepare(self, space: Space) -> None:
         self._info = await self._run.join()
         self._space = space
-        is_one_request = self._info.key is not None and not self._info.key.startswith(BATCH_KEY)
-        if self._key.omission is not None and not is_one_request:
+        if self._key.omission is not None and self._info.key is None:
             self._refuse_omission()
 
     def _refuse_omission(self) -> NoReturn:

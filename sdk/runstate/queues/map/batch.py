@@ -6,27 +6,39 @@ same coroutines as an async one, with waits that block.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Coroutine, Generator, Sized
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from runstate._core.identity.keys import check_name, hash_args
 from runstate._core.runtime import clock
 from runstate._core.runtime.loop import run_async, run_sync
 from runstate._core.runtime.reporting import report
+from runstate._core.session.retry import retry_transient
+from runstate._core.session.session import Space
+from runstate._core.transport.encoding import drop_none
 from runstate._core.values import payloads
 from runstate._core.work.job_context import job_in
 from runstate.config.units import check_count
 from runstate.durable.engine.calls import run_blocking
 from runstate.durable.state.routines import ROUTINE, failing_job
-from runstate.errors import BudgetExceededError, ConfigError, ScopeCancelledError, StoppedError, TaskFailedError
+from runstate.errors import (
+    BudgetExceededError,
+    ConfigError,
+    DeadlineExceededError,
+    ScopeCancelledError,
+    StoppedError,
+    TaskFailedError,
+)
 from runstate.queues.jobs.job import Job, JobCodecs, ajob_error, job_error, job_result
 from runstate.queues.jobs.job_status import Task
 from runstate.queues.map.inputs import check_inputs, read_inputs
 from runstate.queues.map.progress import Bar, BatchProgress, Tracker
 from runstate.queues.map.window import Ended, Window
 from runstate.queues.sending import Address
-from runstate.runs.run import BATCH_KEY, Run
+from runstate.runs.run import Run, run_info
 
 FILL_SECONDS = 0.5  # after which the rows of a slow source are sent, although the window has more room
 CHECK_SECONDS = 1.0
@@ -101,8 +113,8 @@ class Batch[I, R]:
         identity = [queue.name, options.name]
         if (caller := job_in(parent.space)) is not None and "originId" in caller.delivery.message:
             identity += [caller.delivery.message["taskKey"], caller.delivery.message["originId"]]
-        fields = {"key": BATCH_KEY + hash_args(identity), "sharesCap": True}
-        self._run = Run(parent.space, options.name, parent=parent, key_and_tags=fields)
+        self._parent = parent
+        self._fields = {"name": options.name, "batch": hash_args(identity)}
         self._queue = queue
         self._inputs = inputs
         self._options = options
@@ -124,7 +136,15 @@ class Batch[I, R]:
 
     def _begin(self, *, blocking: bool) -> AsyncGenerator[Row[I, R]]:
         self.progress = BatchProgress(self.progress.total)
-        return _Loop[I, R](self._queue, self._run, self._inputs, self._options, self.progress, blocking).rows()
+        loop = _Loop[I, R](self._queue, self._parent.space, self._inputs, self._options, self.progress, blocking)
+        return loop.rows(self._open)
+
+    async def _open(self) -> Address:
+        """Find the batch's run, even if it has ended, or create it. Runs on the private loop."""
+        space = self._parent.space
+        body = {**self._fields, "parentId": (await self._parent.info()).id}
+        found = await retry_transient(partial(space.request, "POST", "/scopes", body))
+        return await self._queue.address_in(Run.entered(space, run_info(found.body)))
 
 
 async def _next[T](rows: AsyncGenerator[T]) -> T | None:
@@ -137,10 +157,16 @@ class _Loop[I, R]:
     _window: Window
 
     def __init__(
-        self, queue: BatchQueue, run: Run, inputs: Any, options: BatchOptions, progress: BatchProgress, blocking: bool
+        self,
+        queue: BatchQueue,
+        space: Space,
+        inputs: Any,
+        options: BatchOptions,
+        progress: BatchProgress,
+        blocking: bool,
     ) -> None:
         self._queue = queue
-        self._run = run
+        self._space = space
         self._options = options
         self._progress = progress
         self._blocking = blocking
@@ -152,19 +178,21 @@ class _Loop[I, R]:
         self._ready: dict[int, Row[I, R]] = {}  # those of the rows that have ended
         self._failures = 0  # of jobs, since the last success
         self._last_failure: Exception | None = None
+        self._has_worked = False  # whether any job has succeeded during the loop
         self._has_succeeded = False  # since the last check
         self._has_woken = False  # since the last success
         self._check_at = 0.0
         self._publish_at = 0.0
 
-    async def rows(self) -> AsyncGenerator[Row[I, R]]:
-        address = await self._call(self._queue.address_in(self._run))
-        self._window = Window(self._run.space, address, retry_failed=self._options.retry_failed)
+    async def rows(self, locate: Callable[[], Coroutine[Any, Any, Address]]) -> AsyncGenerator[Row[I, R]]:
+        self._window = Window(self._space, await self._call(locate()), retry_failed=self._options.retry_failed)
+        self._tracker.per_row = await self._call(self._window.last_per_row())
         self._tracker.estimate(await self._call(self._window.spending()))
+        await self._call(self._window.wake_retrying())
         bar = Bar(self._progress, is_wanted=self._options.progress)
         try:
             while self._has_rows:
-                bar.draw(self._tracker.summary())
+                bar.draw()
                 tasks = await self._take_inputs()
                 wait = not (self._has_room or self._is_due)
                 for ended in await self._call(self._window.exchange(tasks, wait=wait)):
@@ -181,10 +209,10 @@ class _Loop[I, R]:
                     await self._check()
             self._progress.waits = []
             self._tracker.estimate(await self._call(self._window.spending()))
-        except ScopeCancelledError as error:
+        except (ScopeCancelledError, DeadlineExceededError) as error:
             raise self._stopped() from error
         finally:
-            bar.draw(self._tracker.summary())
+            bar.draw()
             bar.close()
             await self._call(self._close(), shield=True)
 
@@ -196,9 +224,19 @@ class _Loop[I, R]:
         return self._has_inputs or bool(self._open)
 
     @property
+    def _retrying(self) -> int:
+        """The number of unfinished jobs that count as failed. After a success, an outage is likelier than a bug."""
+        return 0 if self._has_worked else len(self._window.retrying)
+
+    @property
     def _is_failing(self) -> bool:
         limit = self._options.max_failures
-        return self._has_inputs and limit is not None and self._failures >= limit
+        can_stop = self._has_inputs or self._retrying > 0
+        return can_stop and limit is not None and self._failures + self._retrying >= limit
+
+    @property
+    def _is_dry_run(self) -> bool:
+        return not self._has_inputs and self._taken < (self._progress.total or 0)
 
     @property
     def _has_room(self) -> bool:
@@ -237,17 +275,18 @@ class _Loop[I, R]:
             if isinstance(task, Exception):
                 self._add(Row(index, self._open[index], error=task))
             else:
-                job = Job[R](self._run.space, task["id"], task["mailboxId"], self._queue.codecs)
+                job = Job[R](self._space, task["id"], task["mailboxId"], self._queue.codecs)
                 self._add(Row(index, self._open[index], *await self._outcome(task, is_old), job, is_old))
         if isinstance(task, Exception):
             return
         if task["state"] == "SUCCEEDED" and "build" in task:
             self._progress.builds.add(task["build"])
-        if is_old:
+        if is_old or task["state"] == "PENDING":
             return
-        self._tracker.ran += len(indexes)
+        self._tracker.count(len(indexes))
         if task["state"] == "SUCCEEDED":
             self._failures = 0
+            self._has_worked = True
             self._has_succeeded = True
             self._has_woken = False
         else:
@@ -255,7 +294,7 @@ class _Loop[I, R]:
             self._last_failure = self._ready[indexes[0]].error
 
     async def _outcome(self, task: Task, is_old: bool) -> tuple[R | None, Exception | None]:
-        space = self._run.space
+        space = self._space
         codecs = self._queue.codecs
         if task["state"] != "SUCCEEDED":
             if self._blocking:
@@ -279,15 +318,21 @@ class _Loop[I, R]:
         self._progress.reused += row.reused
 
     async def _check(self) -> None:
-        """Update the progress. Raise if the batch is failing or at a cap, and its running jobs have ended."""
-        activity = await self._call(self._window.activity())
+        """Update the progress. Raise if the batch has no worker, or is failing or at a cap and can do no more."""
+        activity = await self._call(self._window.activity(is_dry_run=self._is_dry_run))
+        if self._queue.name in activity["unserved"]:
+            raise ConfigError(
+                f"map: no worker has ever served queue {self._queue.name!r}. Check the name, or start a worker."
+            )
+        if activity["retrying"] and not self._has_worked:
+            self._last_failure = TaskFailedError("job {taskId} failed: {error}".format(**activity["retrying"][0]))
         self._progress.waits = activity["waits"]
         self._tracker.estimate(await self._call(self._window.spending()))
         if clock.monotonic() >= self._publish_at:
             self._publish_at = clock.monotonic() + PUBLISH_SECONDS
             await self._call(self._window.publish(self._event(is_running=True)))
         is_idle = not (self._has_succeeded or activity["busy"])
-        if is_idle and self._is_failing:
+        if self._is_failing and (is_idle or self._retrying == len(self._window)):
             raise self._failed() from self._last_failure
         if is_idle and (refusal := activity["refusal"]) is not None:
             if self._has_woken:
@@ -311,25 +356,28 @@ class _Loop[I, R]:
     def _event(self, *, is_running: bool) -> dict[str, Any]:
         progress = self._progress
         counts = {"done": progress.done, "total": progress.total}
-        return {**counts, "summary": self._tracker.summary(), "waits": progress.waits, "running": is_running}
+        texts = {"summary": str(progress), "waits": progress.waits}
+        return {**counts, **texts, "perRow": self._tracker.per_row, "running": is_running}
 
     def _at_cap(self, refusal: dict[str, str]) -> BudgetExceededError:
+        key = refusal.get("key")
+        selection = shlex.join([refusal["budget"], *(["--key", key] if key else [])])
         return BudgetExceededError(
             f"batch {self._options.name!r} has stopped after {self._progress.done} rows, because budget "
-            f"{refusal['budget']!r} is spent. Raise it with `runstate limits set`, and run the batch again to "
-            f"continue. The refusal: {refusal['message']}",
-            details={"name": refusal["budget"]},
+            f"{refusal['budget']!r} is spent. Raise it with `runstate limits set {selection} --limit AMOUNT`, and run "
+            f"the batch again to continue. The refusal: {refusal['message']}",
+            details=drop_none(name=refusal["budget"], key=key),
         )
 
     def _failed(self) -> TaskFailedError:
         return TaskFailedError(
-            f"batch {self._options.name!r} has stopped, because {self._failures} jobs in a row have failed. Fix the "
-            "cause and run it again with retry_failed=True, or raise max_failures=. "
+            f"batch {self._options.name!r} has stopped, because {self._failures + self._retrying} jobs in a row have "
+            "failed. Fix the cause and run it again with retry_failed=True, or raise max_failures=. "
             f"The last error: {self._last_failure}"
         )
 
     def _stopped(self) -> StoppedError:
         return StoppedError(
-            f"batch {self._options.name!r} cannot continue, because its run has ended. To run its rows again, give it "
-            "a new name or another run."
+            f"batch {self._options.name!r} cannot continue, because its run has ended, as after `runstate.finish()`. "
+            "It only returns its finished rows. To run others, give the batch a new name, and leave its run active."
         )

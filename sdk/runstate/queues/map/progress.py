@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any
+from typing import Any, TypedDict
 
 from runstate._core.runtime import clock
 from runstate._core.runtime.reporting import printable
@@ -16,16 +16,17 @@ from runstate._core.runtime.reporting import printable
 
 @dataclass
 class BatchProgress:
-    """How far a loop over a `Batch` has come.
+    """How far a loop over a `Batch` has come. `str` gives the line that the loop shows.
 
     Attributes:
         total: The number of rows, or `None` if that is unknown.
         done: The number of rows that have ended, including the failed and the reused ones.
         failed: The number of rows with an error.
         reused: The number of rows whose job had ended before they were sent.
-        seconds_left: An estimate from the rows that have run in this loop. `None` without such a row or a `total`.
+        seconds_left: An estimate from the latest loop in which rows have run. `None` without one, or without a `total`.
         spent: What the batch has been charged, by the name of the budget. It includes earlier loops.
         projected: The same for the end of the batch. It is empty if `seconds_left` is `None`.
+        currencies: The currency of each of those budgets, such as `"USD"`.
         waits: What the unfinished jobs wait for, such as `"2 jobs wait for the answer to a question"`.
         builds: The builds that have produced the results, if workers have `RUNSTATE_BUILD`.
     """
@@ -37,23 +38,47 @@ class BatchProgress:
     seconds_left: float | None = None
     spent: dict[str, Decimal] = field(default_factory=dict)
     projected: dict[str, Decimal] = field(default_factory=dict)
+    currencies: dict[str, str] = field(default_factory=dict)
     waits: list[str] = field(default_factory=list)
     builds: set[str] = field(default_factory=set)
 
+    def __str__(self) -> str:
+        parts = [f"{self.done} rows" if self.total is None else f"{self.done}/{self.total} rows"]
+        if self.failed:
+            parts.append(f"{self.failed} failed")
+        if self.reused:
+            parts.append(f"{self.reused} reused")
+        if self.seconds_left:
+            parts.append(f"{timedelta(seconds=round(self.seconds_left))} left")
+        for name, amount in self.spent.items():
+            projected = self.projected.get(name, amount)
+            of = "" if projected == amount else f" of about {_money(projected)}"
+            parts.append(f"{name} {_money(amount)}{of} {self.currencies[name]}")
+        return ", ".join(parts)
+
+
+class PerRow(TypedDict):
+    """The time and the amounts that a row takes on average. The next loop reads it from an event, in either SDK."""
+
+    seconds: float
+    amounts: dict[str, str]
+
 
 class Tracker:
-    """Keeps the progress of one loop.
-
-    Attributes:
-        ran: The number of rows whose job has ended during the loop. Only these show what a row costs.
-    """
+    """Keeps the spending and the estimates of one loop."""
 
     def __init__(self, progress: BatchProgress) -> None:
-        self.ran = 0
+        self.per_row: PerRow | None = None
         self._progress = progress
+        self._ran = 0
         self._began_at = clock.monotonic()
+        self._seconds = 0.0  # until the latest of those rows ended
         self._spent_before: dict[str, Decimal] | None = None
-        self._currencies: dict[str, str] = {}
+
+    def count(self, rows: int) -> None:
+        """Count rows whose job has ended during the loop. Only these show what a row costs."""
+        self._ran += rows
+        self._seconds = clock.monotonic() - self._began_at
 
     def estimate(self, spending: Iterable[Mapping[str, Any]]) -> None:
         """Update the spending and the estimates. Call it first before any job is sent."""
@@ -61,31 +86,18 @@ class Tracker:
         spent = defaultdict[str, Decimal](Decimal)
         for row in spending:
             spent[row["budget"]] += Decimal(row["amount"])
-            self._currencies[row["budget"]] = row["currency"]
+            progress.currencies[row["budget"]] = row["currency"]
         progress.spent = dict(spent)
         if (before := self._spent_before) is None:
             self._spent_before = progress.spent
-        elif self.ran and progress.total is not None:
+        elif self._ran:
+            amounts = {name: f"{(amount - before.get(name, 0)) / self._ran:.12f}" for name, amount in spent.items()}
+            self.per_row = {"seconds": self._seconds / self._ran, "amounts": amounts}
+        if self.per_row is not None and progress.total is not None:
             left = max(progress.total - progress.done, 0)
-            progress.seconds_left = (clock.monotonic() - self._began_at) * left / self.ran
-            progress.projected = {
-                name: amount + (amount - before.get(name, 0)) * left / self.ran for name, amount in spent.items()
-            }
-
-    def summary(self) -> str:
-        progress = self._progress
-        parts = [f"{progress.done} rows" if progress.total is None else f"{progress.done}/{progress.total} rows"]
-        if progress.failed:
-            parts.append(f"{progress.failed} failed")
-        if progress.reused:
-            parts.append(f"{progress.reused} reused")
-        if progress.seconds_left:
-            parts.append(f"{timedelta(seconds=round(progress.seconds_left))} left")
-        for name, amount in progress.spent.items():
-            projected = progress.projected.get(name, amount)
-            of = "" if projected == amount else f" of about {_money(projected)}"
-            parts.append(f"{name} {_money(amount)}{of} {self._currencies[name]}")
-        return ", ".join(parts)
+            amounts = self.per_row["amounts"]
+            progress.seconds_left = self.per_row["seconds"] * left
+            progress.projected = {name: amount + Decimal(amounts.get(name, 0)) * left for name, amount in spent.items()}
 
 
 def _money(amount: Decimal) -> str:
@@ -110,8 +122,9 @@ class Bar:
                 tqdm(bar_format="{desc}", dynamic_ncols=True, leave=False),
             ]
 
-    def draw(self, summary: str) -> None:
+    def draw(self) -> None:
         progress = self._progress
+        summary = str(progress)
         done = min(progress.done, progress.total or 0)
         waits = printable("; ".join(progress.waits))
         if self._output is not None:

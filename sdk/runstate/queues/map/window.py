@@ -12,7 +12,7 @@ from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import batched
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from runstate._core.session.background_retry import send_with_retries
 from runstate._core.session.batch import send_batch, submit_many
@@ -21,6 +21,7 @@ from runstate._core.session.session import Space
 from runstate._core.work.job_context import until_attempt_ends
 from runstate.errors import AuthError, ConflictError, CursorExpiredError, NotFoundError, RunstateError, ValidationError
 from runstate.queues.jobs.job_status import TERMINAL_STATES, Task, failure_text
+from runstate.queues.map.progress import PerRow
 from runstate.queues.sending import Address, sender_fields
 from runstate.runs.spending import read_pages
 
@@ -28,7 +29,9 @@ POLL_SECONDS = 1
 PACE_SECONDS = 0.05  # between two watches, so that each covers many rows of a fast batch
 SENDING_SECONDS = 5.0  # for which a batch that ends waits to learn the IDs of the jobs that it is sending
 IDS_MAX = 128  # in one read
+DRY_RUN_ATTEMPTS = 2  # for which a dry run waits, so that one passing error shows as no failure
 WITHDRAWN = "row_withdrawn"
+PROGRESS = "batch_progress"
 _END_EVENTS = "task.succeeded,task.failed,task.cancelled,task.expired"
 
 
@@ -41,9 +44,14 @@ class Ended(NamedTuple):
 
 
 class Window:
-    """The jobs of one loop over a batch. Use it only on the private loop."""
+    """The jobs of one loop over a batch. Its coroutines run on the private loop.
+
+    Attributes:
+        retrying: The unfinished jobs of which an attempt has failed during the loop.
+    """
 
     def __init__(self, space: Space, address: Address, *, retry_failed: bool) -> None:
+        self.retrying: set[str] = set()
         self._space = space
         self._address = address
         self._place = {"scopeId": address.run.id, "mailboxId": address.mailbox_id}
@@ -57,6 +65,9 @@ class Window:
         self._cursor: str | None = None
         self._may_watch = True
         self._next_watch = 0.0
+
+    def __len__(self) -> int:
+        return len(self._pending)
 
     async def exchange(self, rows: Mapping[int, dict[str, Any]], *, wait: bool) -> list[Ended]:
         """Send new rows by their index, and return some that have ended. With `wait`, this may wait for a second."""
@@ -73,10 +84,21 @@ class Window:
         self._ended = []
         return ended
 
-    async def activity(self) -> dict[str, Any]:
+    async def activity(self, *, is_dry_run: bool = False) -> dict[str, Any]:
         """Return what the unfinished jobs are doing. Its `refusal` also covers those that have failed at a cap."""
         activity = await self._get(f"/scopes/{self._address.run.id}/activity")
+        for failed in activity["retrying"]:
+            if (job_id := failed["taskId"]) not in self._pending:
+                continue
+            self.retrying.add(job_id)
+            if is_dry_run and failed["attempt"] >= DRY_RUN_ATTEMPTS:
+                reason = f"a dry run does not wait for its next attempt after {failed['error']}"
+                self._end({**failed, **self._place, "id": job_id, "state": "PENDING", "outcomeReason": reason})
         return {"refusal": self._at_cap, **activity}
+
+    async def wake_retrying(self) -> None:
+        """End the backoff of the jobs of earlier loops, because the cause of their errors may have been fixed."""
+        await self.wake([failed["taskId"] for failed in (await self.activity())["retrying"]])
 
     async def spending(self) -> list[dict[str, Any]]:
         """Return the rows of the batch's spending."""
@@ -89,9 +111,18 @@ class Window:
 
     async def publish(self, progress: Mapping[str, Any]) -> None:
         """Emit the event from which the console shows the batch. The batch does not depend on it."""
-        event = {"scopeId": self._address.run.id, "type": "batch_progress", "payload": progress}
+        event = {"scopeId": self._address.run.id, "type": PROGRESS, "payload": progress}
         with suppress(RunstateError):
             await self._space.request("POST", "/events", event)
+
+    async def last_per_row(self) -> PerRow | None:
+        """Return what an earlier loop has measured, if its event can still be read."""
+        run_id = self._address.run.id
+        query = {"scopeId": run_id, "aggregate": f"scope:{run_id}", "types": PROGRESS, "order": "newest", "limit": 1}
+        with suppress(AuthError):
+            for event in (await self._get("/events", query))["events"]:
+                return cast("PerRow | None", event["payload"]["data"].get("perRow"))
+        return None
 
     async def withdraw(self) -> None:
         """Cancel the jobs that no worker has started. Never raises."""
@@ -185,18 +216,23 @@ class Window:
             with suppress(ConflictError):  # it cannot be retried, so its failure stands
                 successor = (await retry_transient(retry)).body["taskId"]
         if successor is not None:
-            self._old.discard(task["id"])
-            self._pending[successor] += self._pending.pop(task["id"])
+            self._pending[successor] += self._take(task["id"])
             self._unread.add(successor)
         elif is_refused and not is_old:
-            self._at_cap = {"budget": task["cause"].get("budget", ""), "message": failure_text(task)}
+            self._at_cap = {"budget": "", **task["cause"], "message": failure_text(task)}
+            self.retrying.discard(task["id"])
         else:
             self._end(task)
 
     def _end(self, task: Task) -> None:
-        self._ended.append(Ended(self._pending.pop(task["id"]), task, task["id"] in self._old))
-        self._old.discard(task["id"])
-        self._unread.discard(task["id"])
+        is_old = task["id"] in self._old
+        self._ended.append(Ended(self._take(task["id"]), task, is_old))
+
+    def _take(self, job_id: str) -> list[int]:
+        """Forget a job, and return its rows."""
+        for ids in (self._old, self._unread, self.retrying):
+            ids.discard(job_id)
+        return self._pending.pop(job_id)
 
     async def _get(self, path: str, query: Mapping[str, Any] | None = None, seconds: float = 0.0) -> dict[str, Any]:
         """Send a GET request, retrying through any outage, because the jobs continue in the meantime."""

@@ -28,8 +28,6 @@ import { isStable, openRun, type Origin } from './run-origins.js';
 const WATCH_AFTER_SHARE = 0.2; // of the interval between reads; the run is joined by then, and most calls have ended
 /** Begins the key that a durable job gives to a child without one. */
 export const GENERATED_KEY = 'runstate:';
-/** Begins the key of a batch's run, whose rows are separate requests. */
-export const BATCH_KEY = 'runstate:map:';
 /** The run of the innermost `use`. */
 export const usedRun = callStorage<Run>();
 

@@ -66,6 +66,34 @@ describe('map', { concurrency: true }, () => {
     assert.ok(calls.length <= 8);
   });
 
+  it('stops at the first attempts of a bug, and ends their backoff after the fix', async (t) => {
+    useTimings({ batchCheckMs: 50 });
+    const { rs, serve } = await start(t);
+    let parse = () => JSON.parse('{');
+    const parser = rs.agent('parser', (number) => parse(number), { backoff: '10m' });
+    serve();
+    const options = { name: 'v1', window: 4, maxFailures: 4 };
+    await assert.rejects(results(parser.map(range(100), options)), /4 jobs in a row have failed.*SyntaxError/);
+    parse = Number;
+    assert.deepEqual(await results(parser.map(range(4), options)), range(4));
+  });
+
+  it('ends a dry run despite a poison row, and repeats its estimate after finish', async (t) => {
+    useTimings({ batchCheckMs: 50 });
+    const { rs, serve } = await start(t);
+    const parser = rs.agent('parser', (text) => JSON.parse(text), { backoff: 0.05 });
+    serve();
+    const first = parser.map(['{', '1'], { name: 'v1', total: 100, ordered: true });
+    const [poison, fine] = await Array.fromAsync(first);
+    assert.match(poison.error.message, /a dry run does not wait.*SyntaxError/);
+    await rs.finish();
+    const again = parser.map(['1'], { name: 'v1', total: 99 });
+    assert.deepEqual([fine.result, ...(await results(again))], [1, 1]);
+    assert.ok(first.progress.secondsLeft > 0);
+    assert.equal(again.progress.secondsLeft, first.progress.secondsLeft);
+    await assert.rejects(results(parser.map(['2'], { name: 'v1' })), /StoppedError: batch 'v1' cannot continue/);
+  });
+
   it('withdraws the rows that have not started when the loop is left', async (t) => {
     const { rs, serve, states } = await start(t);
     const calls = [];
@@ -104,10 +132,15 @@ describe('map', { concurrency: true }, () => {
       const calls = [];
       await rs.setup({ budgets: { cap: { limit: '0.30', per } } });
       const pay = rs.budget('cap', (number) => calls.push(number) && number, { reserve: '0.10' });
-      const paid = rs.queue('paid', (number) => pay(number), { backoff: '10m' });
+      const paid = rs.queue('paid', pay, { backoff: '10m' });
       serve();
       const capped = paid.map(range(8), { name: 'v1', window: 3 });
-      await assert.rejects(results(capped), { name: 'BudgetExceededError', budget: 'cap', message: /after 3 rows/ });
+      await assert.rejects(results(capped), {
+        name: 'BudgetExceededError',
+        budget: 'cap',
+        message: /after 3 rows.*`runstate limits set cap (--key scp_\w+ )?--limit AMOUNT`/,
+      });
+      assert.deepEqual(capped.progress.currencies, { cap: 'USD' });
       assert.deepEqual([capped.progress.spent, capped.progress.projected], [{ cap: '0.3' }, { cap: '0.8' }]);
       await rs.setup({ budgets: { cap: { limit: '1', per } }, update: true });
       assert.deepEqual(await results(paid.map(range(8), { name: 'v1', window: 3 })), range(8));

@@ -13,6 +13,7 @@ from runstate_statemachine.diagnostics.tasks import progress
 from runstate_statemachine.diagnostics.waiters import summarize_resource
 from runstate_statemachine.primitives.budgets import accounts, reservations
 from runstate_statemachine.primitives.queues import resources
+from runstate_statemachine.primitives.queues.activity import last_activity_ms
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
@@ -25,7 +26,7 @@ from runstate_statemachine.primitives.queues.records import (
     effective_status,
 )
 from runstate_statemachine.primitives.queues.selection import dispatch
-from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.handlers import OneRun
 from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, NOT_FOUND
@@ -41,6 +42,13 @@ ERROR_CHARACTERS = 120
 class Refusal(Response, frozen=True):
     budget: str
     message: str
+    key: str | UnsetType = UNSET
+
+
+class FailedAttempt(Response, frozen=True):
+    task_id: str
+    attempt: int
+    error: str
 
 
 class Activity(Response, frozen=True):
@@ -48,12 +56,15 @@ class Activity(Response, frozen=True):
 
     `busy` counts those whose attempt has lasted at least a second. `waits` has the three most common reasons for
     waiting, each as a phrase with its count. It omits the wait for a busy worker. `refused` lists the tasks that wait
-    because a budget has refused them, and `refusal` describes one of those refusals.
+    because a budget has refused them, and `refusal` describes one of those refusals. `retrying` lists those that wait
+    after any other failed attempt. `unserved` names the queues in which a task waits for a first worker.
     """
 
     busy: int
     waits: list[str]
     refused: list[str]
+    retrying: list[FailedAttempt]
+    unserved: list[str]
     refusal: Refusal | UnsetType = UNSET
 
 
@@ -64,22 +75,25 @@ def get(view: View, request: OneRun) -> Activity:
     reader = WaitReader(view)
     awaited = Counter[str]()
     refusals: dict[str, Refusal] = {}
+    retrying: list[FailedAttempt] = []
+    unserved: set[str] = set()
     busy = 0
-    last_error = ""
     for task in tasks.values():
         state = effective_status(view, task).state
         if task.lease is not None and state == LEASED and view.read_now_ms - task.lease.since_ms >= BUSY_MS:
             busy += 1
+        if state == READY and _is_unserved(view, queue := view.rows(QUEUES)[task.mailbox_id], task):
+            unserved.add(queue.name)
         if (refusal := _refusal(view, task, state)) is not None:
             refusals[task.task_id] = refusal
             awaited[f"money in the budget {refusal.budget!r}"] += 1
         elif state == DELAYED and task.attempt and not task.postponed:
-            last_error = last_error or (task.error or "an error")[:ERROR_CHARACTERS]
-            awaited[f"a retry, such as after {last_error}"] += 1
+            retrying.append(FailedAttempt(task.task_id, task.attempt, (task.error or "an error")[:ERROR_CHARACTERS]))
+            awaited[f"a retry, such as after {retrying[0].error}"] += 1
         elif (what := _awaited(view, reader, task, state)) is not None:
             awaited[what] += 1
     waits = [f"{pluralize(n, 'job waits', 'jobs wait')} for {what}" for what, n in awaited.most_common(WAITS_MAX)]
-    return Activity(busy, waits, list(refusals), next(iter(refusals.values()), UNSET))
+    return Activity(busy, waits, list(refusals), retrying, sorted(unserved), next(iter(refusals.values()), UNSET))
 
 
 def _unfinished(view: View, run_id: str) -> Iterator[Message]:
@@ -90,11 +104,17 @@ def _unfinished(view: View, run_id: str) -> Iterator[Message]:
         yield from progress.descendants(view, task)
 
 
+def _is_unserved(view: View, queue: Queue, task: Message) -> bool:
+    """Return whether no worker has ever defined the queue or taken its work, although one has had time to start."""
+    is_new = queue.job_options is UNSET and not last_activity_ms(view, queue.id)
+    return is_new and not queue.paused and not progress.has_worker(view, queue, task)
+
+
 def _refusal(view: View, task: Message, state: str) -> Refusal | None:
     """Return the refusal that has failed a delayed task's attempt, or that keeps a ready task from starting."""
     if state == DELAYED and not task.postponed and task.cause is not UNSET:
-        code, budget, *_ = task.cause
-        return Refusal(budget, task.error or code) if code == INSUFFICIENT_BUDGET.code else None
+        code, budget, key, _ = task.cause
+        return Refusal(budget, task.error or code, key or UNSET) if code == INSUFFICIENT_BUDGET.code else None
     if state == READY:
         needed, _ = dispatch.bucket_requirements(view.rows(QUEUES)[task.mailbox_id], bucket_key(task))
         for account_id, amount in needed.money():

@@ -174,6 +174,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     Fails with INSUFFICIENT_BUDGET if the amount is not available. To wait for money that is only reserved, use a
     hold. A split budget reserves from the key of the run, and fails with VALIDATION_FAILED if the run lacks its tag.
     The details of its INSUFFICIENT_BUDGET have the `key`, and `exhausted` if spending alone leaves too little.
+    In the run of a batch, a budget that is not split reports that as `stopsBatch`.
     """
     settle_by_ms = None if request.settle_by is None else time_ms(request.settle_by)
     if settle_by_ms is not None and settle_by_ms <= context.wall_now_ms:

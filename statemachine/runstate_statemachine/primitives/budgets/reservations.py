@@ -603,6 +603,8 @@ def shortage(view: View, budget: Budget, amount: int, scope_id: str | None = Non
     facts: dict[str, Any] = budget.subject | ({} if resets_at_ms is None else {"resetsAt": time_text(resets_at_ms)})
     if budget.key is not None:
         facts["exhausted"] = is_exhausted(view, budget, amount)
+    elif scope_id is not None and is_exhausted(view, budget, amount) and runs.is_in_batch(view, scope_id):
+        facts["stopsBatch"] = True
     error = ApiError(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
     if facts.get("exhausted") and scope_id is not None and view.feature_level >= 4:
         error.record = partial(accounts.record_refusal, account=budget, amount=amount, scope_id=scope_id)

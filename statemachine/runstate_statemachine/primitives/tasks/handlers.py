@@ -170,9 +170,9 @@ def submit_many(context: Context, request: SubmitTasks) -> TasksSubmitted:
 
 
 def _find_run(view: View, scope_id: str) -> Run:
-    """Return an active run, or one with a key, from which a repeated request can get its results."""
+    """Return an active run, or one from which a repeated request can get its results."""
     run = runs.find(view, scope_id)
-    return runs.require_active(view, scope_id) if run.key is UNSET else run
+    return run if run.can_reopen else runs.require_active(view, scope_id)
 
 
 def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSubmitted:
@@ -187,7 +187,7 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
     if task is not None and context.feature_level >= 9:
         task_submission.check_same_input(task, new)
         is_same = task.submission_id == new.submission_id
-    if run.key is not UNSET and (created or new.subscriber_id is not None):
+    if run.can_reopen and (created or new.subscriber_id is not None):
         runs.require_active(context, run.id)
     if task is None:
         task = task_submission.submit(context, run, queue, new, new.submission_id)

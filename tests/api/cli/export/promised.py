@@ -71,6 +71,7 @@ class Promised:
                     one.key,
                     one.tags,
                     one.shares_cap,
+                    one.batch,
                 )
                 for one in self.records(RUNS)
                 if one.id in self.runs

@@ -52,11 +52,13 @@ def results():
 def test_dry_run_estimates_the_file_and_the_full_run_reuses_its_rows(space, calls):
     dry = space.run(*COMMAND, "--limit", "1")
     assert (dry.status, results()) == (0, ["ONE"])
-    assert "estimate for all 4 rows: 0.4000 of budget 'model'" in dry.err.splitlines()[-1]
-    assert "no estimate" in space.run(*COMMAND, "--limit", "1").err
+    assert "estimate for all 4 rows: 0.4000 USD of 'model'" in dry.err.splitlines()[-1]
+    assert space.run(*COMMAND, "--limit", "1").err.splitlines()[-1] == dry.err.splitlines()[-1]
     full = space.run(*COMMAND)
     assert (full.status, results()) == (0, ["ONE", "TWO", "THREE", "FOUR"])
-    assert "1 of them had ended before" in full.err
+    assert "4/4 rows, 1 reused, model 0.4000 USD" in full.err
+    assert "out.csv is unchanged" in space.run(*COMMAND, "--limit", "1").err
+    assert len(results()) == 4
     assert calls == Counter(WORDS)
 
 

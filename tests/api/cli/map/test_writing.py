@@ -9,8 +9,8 @@ from runstate_api.cli.map.reading import read_rows
 from runstate_api.cli.map.writing import open_output
 
 
-def write(path, *results, batch="@acme/v1", delimiter=None):
-    with open_output(path, batch, ["input.result"], delimiter) as write_row:
+def write(path, *results, batch="@acme/v1", delimiter=None, total=100):
+    with open_output(path, batch, ["input.result"], delimiter, total) as write_row:
         for index, result in enumerate(results):
             write_row({"index": index, "input": {"result": "=A1"}, "result": result, "error": None, "job": "tsk_1"})
 
@@ -31,15 +31,17 @@ def test_json_lines_keep_every_value(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["out.csv", "out.tsv", "out.jsonl"])
-def test_only_the_same_batch_replaces_an_output_and_only_once_it_has_a_row(tmp_path, name):
-    write(path := tmp_path / name, "a", "b")
+def test_only_the_same_batch_replaces_an_output_and_only_once_it_has_as_many_rows(tmp_path, name):
+    write(path := tmp_path / name, "a", "b", "c")
     path.write_bytes(before := path.read_bytes()[:-5])
     with pytest.raises(CommandError, match="not the output of batch 'other'"):
         write(path, "c", batch="other")
-    write(path)
+    write(path, "d")
     assert path.read_bytes() == before
-    write(path, "c")
-    assert [row["result"] for row in read_rows(path)] == ["c"]
+    write(path, *"defg")
+    assert [row["result"] for row in read_rows(path)] == list("defg")
+    write(path, "h", total=1)
+    assert [row["result"] for row in read_rows(path)] == ["h"]
 
 
 @pytest.mark.parametrize("content", [b"notes\n", b"id,batch\n1,@acme/v1\n", b"\xff\xfe"])
@@ -51,5 +53,5 @@ def test_unrelated_file_is_kept(tmp_path, content):
 
 
 def test_two_commands_cannot_write_one_file(tmp_path):
-    with open_output(tmp_path / "out.csv", "v1", [], None), pytest.raises(CommandError, match="another command"):
+    with open_output(tmp_path / "out.csv", "v1", [], None, 1), pytest.raises(CommandError, match="another command"):
         write(tmp_path / "out.csv", "a")

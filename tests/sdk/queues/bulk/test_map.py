@@ -73,6 +73,23 @@ def test_customers_and_jobs_share_no_row(client, name, double, calls):
     assert calls == {1: 2, 2: 2}
 
 
+def test_next_start_after_finish_pays_for_no_row(shared_space, name):
+    calls = []
+
+    def script(inputs):
+        with Runstate(**options(shared_space, run=name)) as client:
+            echo = client.queue(name, lambda number: calls.append(number) or number)
+            with serving(client):
+                rows = results(echo.map(inputs, name="v1"))
+            client.finish()
+        return rows
+
+    assert script([1, 2]) == script([1, 2]) == [1, 2]
+    with pytest.raises(StoppedError, match=r"batch 'v1' cannot continue.*finish\(\)"):
+        script([1, 2, 3])
+    assert calls == [1, 2]
+
+
 def test_producer_without_the_handler_resumes_despite_the_ttl(client, shared_space, name):
     calls = []
     client.agent(name, lambda number: calls.append(number), ttl=0)
@@ -111,6 +128,41 @@ def test_failures_in_a_row_stop_endless_inputs(client, double, calls):
     with serving(client), pytest.raises(TaskFailedError, match=r"jobs in a row have failed.* is negative"):
         list(rows)
     assert 5 <= len(calls) <= 8
+
+
+def test_bug_stops_the_batch_at_the_first_attempts_and_its_fix_ends_the_backoff(client, name, calls):
+    def handler(number):
+        calls[number] += 1
+        return number / (calls[number] - 1)
+
+    divide = client.agent(name, handler, backoff="10m")
+    with serving(client):
+        with pytest.raises(TaskFailedError, match=r"4 jobs in a row have failed.*ZeroDivisionError"):
+            list(divide.map(itertools.count(), name="v1", window=4, max_failures=4))
+        assert calls == Counter(range(4))
+        assert results(divide.map(range(4), name="v1", max_failures=4)) == [0, 1, 2, 3]
+
+
+def test_dry_run_waits_for_two_attempts_of_a_poison_row_and_keeps_its_estimate(client, name):
+    invert = client.agent(name, lambda number: 1 / number, backoff=runstate.Backoff(0.01, factor=60_000))
+    with serving(client):
+        first = invert.map([0, 1], name="v1", total=100, ordered=True)
+        poison, fine = first
+    assert (fine.result, poison.error.attempts, poison.job.status().attempt) == (1, 2, 2)
+    assert "ZeroDivisionError" in str(poison.error)
+    again = invert.map([1], name="v1", total=99)
+    assert results(again) == [1]
+    assert again.progress.seconds_left == first.progress.seconds_left > 0
+
+
+def test_queue_that_no_worker_has_served_is_reported(client, memory_server, name, traffic):
+    async def pass_time(operations):
+        if operations[0].path.endswith("submit-many"):
+            await asyncio.to_thread(memory_server.advance, 60)
+
+    traffic.after = pass_time
+    with pytest.raises(ConfigError, match="no worker has ever served"):
+        list(client.queue(name).map([1], name="v1"))
 
 
 def test_leaving_the_loop_withdraws_the_rows_that_have_not_started(client, name, calls):
@@ -177,7 +229,7 @@ def test_slow_row_in_input_order_bounds_the_reading(client, name, traffic):
         assert asyncio.run(main()) == list(range(20))
 
 
-@pytest.mark.parametrize("how", ["call", "split", "queue"])
+@pytest.mark.parametrize("how", ["call", "split", "queue", "handler", "hold"])
 def test_spent_cap_stops_the_batch_and_a_top_up_continues_it(client, name, calls, how):
     settings = {"per": "run"} if how == "split" else {}
     client.setup(budgets={name: {"limit": "0.30", **settings}})
@@ -188,6 +240,9 @@ def test_spent_cap_stops_the_batch_and_a_top_up_continues_it(client, name, calls
 
     if how == "queue":
         paid = client.queue(name, pay, budget={"name": name, "reserve": "0.10"})
+    elif how in ("handler", "hold"):
+        charged = client.budget(name, pay, reserve="0.10", timeout=1 if how == "hold" else None)
+        paid = client.queue(name, charged, backoff="10m")
     else:
         charged = client.budget(name, pay, reserve="0.10")
         paid = client.queue(name, lambda number: charged(number), backoff="10m")
@@ -197,6 +252,9 @@ def test_spent_cap_stops_the_batch_and_a_top_up_continues_it(client, name, calls
         with pytest.raises(BudgetExceededError, match="batch 'v1' has stopped after 3 rows") as refusal:
             rows.extend(capped)
         assert (refusal.value.budget, results(rows)) == (name, [0, 1, 2])
+        key = f" --key {client.run_id()}" if how == "split" else ""
+        assert f"`runstate limits set '{name}'{key} --limit AMOUNT`" in str(refusal.value)
+        assert capped.progress.currencies == {name: "USD"}
         assert (capped.progress.spent, capped.progress.projected) == ({name: Decimal("0.3")}, {name: Decimal("0.8")})
         client.setup(budgets={name: {"limit": "1", **settings}}, update=True)
         assert results(paid.map(range(8), name="v1", window=3)) == list(range(8))

@@ -4,11 +4,9 @@ import { h } from '../../lib/html.js';
 import { eventLog } from '../../lib/scan.js';
 import { bar, mut, section } from '../common/widgets.js';
 
-const BATCH_KEY = 'runstate:map:'; // begins the key of a batch's run
-
 /** The latest report, or nothing if the run is no batch or its events are no longer retained. */
-export async function loadBatch({ id, key }) {
-  if (!key?.startsWith(BATCH_KEY)) return undefined;
+export async function loadBatch({ id, batch }) {
+  if (!batch) return undefined;
   return (await eventLog({ scopeId: id, aggregate: `scope:${id}`, types: 'batch_progress' }, 1)).events.at(-1);
 }
 

@@ -240,7 +240,7 @@ async function compareSettings<K extends Kind>(
   const also = isBelowSoftLimit(found, settings) ? { warnAt: 0 } : {}; // the update would fail without it
   const wanted: Options = { ...declared, ...also };
 
-  const word = /^[\w.:/@-]+$/.test(found.name) ? found.name : `'${found.name.replaceAll("'", "'\\''")}'`;
+  const word = shellWord(found.name);
   const call = `setup(${literal({ [SETUP_GROUPS[kind]]: { [found.name]: wanted }, update: true })})`;
   const flags = [...names, ...Object.keys(also)]
     .map((name) => `--${name === 'warnAt' ? 'warn-at' : name} ${String(wanted[name])}`)
@@ -323,4 +323,9 @@ function units({ name, units = 1 }: { name: string; units?: number }): unknown {
 /** Returns `null`, the only value, or the whole list if another client declared several. */
 function only(values: unknown[] = []): unknown {
   return values.length > 1 ? values : (values[0] ?? null);
+}
+
+/** Quotes an argument of a command that an error suggests. */
+export function shellWord(text: string): string {
+  return /^[\w.:/@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }

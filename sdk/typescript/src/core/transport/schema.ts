@@ -13,6 +13,8 @@ export interface components {
             busy: number;
             waits: string[];
             refused: string[];
+            retrying: components["schemas"]["FailedAttempt"][];
+            unserved: string[];
             refusal?: components["schemas"]["Refusal"];
         };
         Aggregate: {
@@ -667,6 +669,11 @@ export interface components {
             token: string;
             error: string;
             maxAttempts: number;
+        };
+        FailedAttempt: {
+            taskId: string;
+            attempt: number;
+            error: string;
         };
         FailedTask: {
             id: string;
@@ -1712,6 +1719,7 @@ export interface components {
         Refusal: {
             budget: string;
             message: string;
+            key?: string;
         };
         ReleaseGrantStep: {
             grantId: string;
@@ -1928,6 +1936,7 @@ export interface components {
             };
             endedAt?: string;
             group?: boolean;
+            batch?: boolean;
         };
         Scopes: {
             scopes: components["schemas"]["ScopeView"][];
@@ -1943,6 +1952,7 @@ export interface components {
                 [key: string]: string;
             } | null;
             sharesCap?: boolean;
+            batch?: string | null;
         };
         SentToTask: {
             number: number;

@@ -75,7 +75,9 @@ export function classify(error: unknown, circumstances: Circumstances = {}): Ver
   // One customer's trouble must neither pause a worker nor fail a key for the others.
   const ownTrouble =
     cause?.key !== undefined || (shared && failures.some((each) => each instanceof errors.StoppedError));
-  if (unstarted && !ownTrouble && (isShortage(error) || isMisconfiguration(error))) return verdict('return', 'release');
+  const stopsBatch = refusal?.details.stopsBatch === true; // a returned job would hide the cap from it
+  const isRefused = isShortage(error) || isMisconfiguration(error);
+  if (unstarted && isRefused && !ownTrouble && !stopsBatch) return verdict('return', 'release');
   const isFutile =
     // Each further attempt would meet the same failure, for minutes at every level of a tree.
     (durable && followsFailedJob(error)) ||

@@ -40,7 +40,7 @@ import { declareTool } from '../../durable/warnings.js';
 import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../../errors.js';
 import { currentFacts, homeOf, unlessRecorded } from '../../runs/implicit-steps.js';
 import { checkOnce } from '../../runs/owners.js';
-import { BATCH_KEY, currentRun, followsUse, type Run, usedRun } from '../../runs/run.js';
+import { currentRun, followsUse, type Run, usedRun } from '../../runs/run.js';
 import type { Begun, CallHooks, Stage } from '../calls/hooks.js';
 import { checkFunction, keyArguments, splitSignal, wrap } from '../calls/wrapper.js';
 import { boundTo, type ContextData, contextData, define, isSecondClosure, usesThis } from './call-keys.js';
@@ -139,7 +139,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     signal: AbortSignal | undefined,
   ): Promise<void> => {
     const { id, key: runKey } = await run.info(signal);
-    if (runKey != null && !runKey.startsWith(BATCH_KEY)) return;
+    if (runKey != null) return;
     if (opaque !== undefined) throw refusal(name, `its context has ${opaque}, which its key cannot cover`);
     if (isSecondClosure(run.space.session, id, name, definition!)) {
       throw refusal(name, 'its function was created again, and its key cannot cover what each copy captures');

@@ -2,22 +2,30 @@
 
 import { type Abortable, checkCount, checkName, checkOptions, isList, show } from '../../config/arguments.js';
 import { hashArguments } from '../../core/identity/keys.js';
+import { shellWord } from '../../core/resources/declarations.js';
 import { now, timings } from '../../core/runtime/clock.js';
 import { abortable, LinkedController } from '../../core/runtime/signals.js';
 import type { Space } from '../../core/session/space.js';
+import type { Wire } from '../../core/transport/routes.js';
 import { unpack } from '../../core/values/payloads.js';
+import { retryTransient } from '../../core/waits/long-poll.js';
 import type { Task } from '../../core/waits/tasks.js';
 import { callingJob, currentJob, waitingForQueue } from '../../core/work/job-context.js';
 import { type TraceFields, traceSend } from '../../core/work/tracing.js';
 import { writePrepared } from '../../durable/engine/stored-values.js';
 import { failingJob, routines } from '../../durable/state/routines.js';
-import { BudgetExceededError, ConfigError, ScopeCancelledError, StoppedError } from '../../errors.js';
-import { BATCH_KEY, currentRun, Run } from '../../runs/run.js';
-import { childOrigin } from '../../runs/run-origins.js';
+import {
+  BudgetExceededError,
+  ConfigError,
+  DeadlineExceededError,
+  ScopeCancelledError,
+  StoppedError,
+} from '../../errors.js';
+import { currentRun, Run } from '../../runs/run.js';
 import { Job, jobError, TaskFailedError } from '../jobs/job.js';
 import type { JobRequest } from '../options.js';
 import { type Address, jobFields, type Source } from '../sending.js';
-import { Bar, type BatchProgress, noProgress, Tracker } from './progress.js';
+import { Bar, type BatchProgress, noProgress, summarize, Tracker } from './progress.js';
 import { type Ended, type NewRow, Window } from './window.js';
 
 const FILL_MS = 500; // after which the rows of a slow source are sent, although the window has more room
@@ -35,7 +43,10 @@ export interface MapOptions extends Abortable {
   retryFailed?: boolean | undefined;
   /** The number of jobs that must fail in a row to stop the sending, or `null` for no limit. Defaults to 20. */
   maxFailures?: number | null | undefined;
-  /** The number of rows for which the time and the spending are estimated. Defaults to the size of an array or a set. */
+  /**
+   * The number of rows for which the time and the spending are estimated. Defaults to the size of an array or a set. If
+   * there are fewer inputs, the loop is a dry run, which waits for only two attempts of a row.
+   */
   total?: number | undefined;
   /** Whether to show the progress if stderr is a terminal. Defaults to true. */
   progress?: boolean | undefined;
@@ -83,14 +94,14 @@ export function map(queue: Source, inputs: Inputs, options: MapOptions): Batch {
   const parent = currentRun(queue.run);
   const caller = callingJob(parent.space);
   const owner = caller?.originId === undefined ? [] : [caller.taskKey, caller.originId];
-  const key = BATCH_KEY + hashArguments([queue.name, name, ...owner]);
-  const run = new Run(parent.space, { ...childOrigin(name, {}), key, sharesCap: true }, parent);
+  const identity = hashArguments([queue.name, name, ...owner]);
   const batch = {
     progress: noProgress(total === undefined ? size : checkCount(total, 'total', 0)),
     async *[Symbol.asyncIterator](): AsyncGenerator<Row> {
       batch.progress = noProgress(batch.progress.total);
       const controller = new LinkedController([options.signal, currentJob()?.signal]);
       try {
+        const run = await openRun(parent, name, identity, controller.signal);
         const address = await queue.submitting(controller.signal, (found) => Promise.resolve(found), run);
         yield* new Loop(queue, address, inputs, settings, batch.progress, controller.signal).rows();
       } finally {
@@ -99,6 +110,13 @@ export function map(queue: Source, inputs: Inputs, options: MapOptions): Batch {
     },
   };
   return batch;
+}
+
+/** Finds the batch's run, even if it has ended, or creates it. */
+async function openRun(parent: Run, name: string, batch: string, signal: AbortSignal): Promise<Run> {
+  const { space } = parent;
+  const body = { name, batch, parentId: (await parent.info(signal)).id };
+  return Run.admitted(space, await retryTransient(space, () => space.call('POST /scopes', { body }), { signal }));
 }
 
 /** The loops in progress. Node ends at Ctrl-C without leaving them, so their rows would all run. */
@@ -134,6 +152,7 @@ class Loop {
   #taken = 0;
   #failures = 0; // of jobs, since the last success
   #lastFailure: Error | undefined;
+  #hasWorked = false; // whether any job has succeeded during the loop
   #hasSucceeded = false; // since the last check
   #hasWoken = false; // since the last success
   #checkAt = 0;
@@ -162,9 +181,11 @@ class Loop {
   async *rows(): AsyncGenerator<Row> {
     if (loops.add(this).size === 1) process.on('SIGINT', onInterrupt);
     try {
+      this.#tracker.perRow = await this.#window.lastPerRow();
       this.#tracker.estimate(await this.#window.spending());
+      await this.#window.wakeRetrying();
       while (this.#hasRows) {
-        this.#bar.draw(this.#tracker.summary());
+        this.#bar.draw();
         for (const ended of await this.#exchange(await this.#takeInputs())) await this.#note(ended);
         for (let row = this.#due; row !== undefined; row = this.#due) {
           this.#open.delete(row.index);
@@ -178,7 +199,7 @@ class Loop {
       this.#progress.waits = [];
       this.#tracker.estimate(await this.#window.spending());
     } catch (error) {
-      throw error instanceof ScopeCancelledError ? this.#stopped() : error;
+      throw error instanceof ScopeCancelledError || error instanceof DeadlineExceededError ? this.#stopped() : error;
     } finally {
       this.#source.return(undefined).catch(() => {}); // not awaited, because a source may be waiting for its next row
       await this.close();
@@ -188,7 +209,7 @@ class Loop {
   }
 
   async close(): Promise<void> {
-    this.#bar.draw(this.#tracker.summary());
+    this.#bar.draw();
     await this.#window.withdraw();
     const builds = [...this.#progress.builds].sort();
     if (builds.length > 1) {
@@ -204,8 +225,18 @@ class Loop {
     return this.#hasInputs || this.#open.size > 0;
   }
 
+  /** The number of unfinished jobs that count as failed. After a success, an outage is likelier than a bug. */
+  get #retrying(): number {
+    return this.#hasWorked ? 0 : this.#window.retrying.size;
+  }
+
   get #isFailing(): boolean {
-    return this.#hasInputs && this.#failures >= this.#settings.maxFailures;
+    const canStop = this.#hasInputs || this.#retrying > 0;
+    return canStop && this.#failures + this.#retrying >= this.#settings.maxFailures;
+  }
+
+  get #isDryRun(): boolean {
+    return !this.#hasInputs && this.#taken < (this.#progress.total ?? 0);
   }
 
   get #hasRoom(): boolean {
@@ -261,10 +292,11 @@ class Loop {
       this.#add(index, { ...(await this.#outcome(task)), job, reused: isOld });
     }
     if (task.state === 'SUCCEEDED' && task.build !== undefined) this.#progress.builds.add(task.build);
-    if (isOld) return;
-    this.#tracker.ran += indexes.length;
+    if (isOld || task.state === 'PENDING') return;
+    this.#tracker.count(indexes.length);
     if (task.state === 'SUCCEEDED') {
       this.#failures = 0;
+      this.#hasWorked = true;
       this.#hasSucceeded = true;
       this.#hasWoken = false;
     } else {
@@ -294,16 +326,23 @@ class Loop {
     if (reused) this.#progress.reused++;
   }
 
-  /** Updates the progress. Throws if the batch is failing or at a cap, and its running jobs have ended. */
+  /** Updates the progress. Throws if the batch has no worker, or is failing or at a cap and can do no more. */
   async #check(): Promise<void> {
-    const { busy, waits, refused, refusal } = await this.#window.activity();
+    const { busy, waits, refused, refusal, retrying, unserved } = await this.#window.activity(this.#isDryRun);
+    const queue = this.#queue.name;
+    if (unserved.includes(queue)) {
+      throw new ConfigError(`map: no worker has ever served queue '${queue}'. Check the name, or start a worker.`);
+    }
+    const [failed] = retrying;
+    if (failed && !this.#hasWorked)
+      this.#lastFailure = new TaskFailedError(`job ${failed.taskId} failed: ${failed.error}`);
     this.#progress.waits = waits;
     this.#tracker.estimate(await this.#window.spending());
     if (now() >= this.#publishAt) await this.#publish(true);
     const isIdle = !this.#hasSucceeded && busy === 0;
-    if (isIdle && this.#isFailing) throw this.#failed();
+    if (this.#isFailing && (isIdle || this.#retrying === this.#window.size)) throw this.#failed();
     if (isIdle && refusal !== undefined) {
-      if (this.#hasWoken) throw this.#atCap(refusal.budget, refusal.message);
+      if (this.#hasWoken) throw this.#atCap(refusal);
       // The limit may have been raised since, or the money was only reserved by jobs that have now ended.
       await this.#window.wake(refused);
       this.#hasWoken = true;
@@ -315,29 +354,33 @@ class Loop {
   #publish(running: boolean): Promise<void> {
     const { done, total = null, waits } = this.#progress;
     this.#publishAt = now() + PUBLISH_MS;
-    return this.#window.publish({ done, total, summary: this.#tracker.summary(), waits, running });
+    const { perRow } = this.#tracker;
+    return this.#window.publish({ done, total, summary: summarize(this.#progress), waits, perRow, running });
   }
 
-  #atCap(budget: string, refusal: string): BudgetExceededError {
+  #atCap({ budget, key, message }: Wire<'Refusal'>): BudgetExceededError {
+    const selection = (key === undefined ? [budget] : [budget, '--key', key]).map(shellWord).join(' ');
     return new BudgetExceededError(
       `batch '${this.#settings.name}' has stopped after ${this.#progress.done} rows, because budget '${budget}' is ` +
-        `spent. Raise it with \`runstate limits set\`, and run the batch again to continue. The refusal: ${refusal}`,
-      { details: { name: budget } },
+        `spent. Raise it with \`runstate limits set ${selection} --limit AMOUNT\`, and run the batch again to ` +
+        `continue. The refusal: ${message}`,
+      { details: { name: budget, key } },
     );
   }
 
   #failed(): TaskFailedError {
     return new TaskFailedError(
-      `batch '${this.#settings.name}' has stopped, because ${this.#failures} jobs in a row have failed. Fix the cause ` +
-        `and run it again with retryFailed: true, or raise maxFailures. The last error: ${this.#lastFailure?.message}`,
+      `batch '${this.#settings.name}' has stopped, because ${this.#failures + this.#retrying} jobs in a row have ` +
+        'failed. Fix the cause and run it again with retryFailed: true, or raise maxFailures. ' +
+        `The last error: ${this.#lastFailure?.message}`,
       { cause: this.#lastFailure },
     );
   }
 
   #stopped(): StoppedError {
     return new StoppedError(
-      `batch '${this.#settings.name}' cannot continue, because its run has ended. To run its rows again, give it a new ` +
-        'name or another run.',
+      `batch '${this.#settings.name}' cannot continue, because its run has ended, as after \`runstate.finish()\`. It ` +
+        'only returns its finished rows. To run others, give the batch a new name, and leave its run active.',
     );
   }
 }

@@ -18,12 +18,14 @@ export interface BatchProgress {
   failed: number;
   /** The number of rows whose job had ended before they were sent. */
   reused: number;
-  /** An estimate from the rows that have run in this loop. It needs such a row, and a `total`. */
+  /** An estimate from the latest loop in which rows have run. It needs such a loop, and a `total`. */
   secondsLeft: number | undefined;
   /** What the batch has been charged, by the name of the budget. It includes earlier loops. */
   spent: Record<string, string>;
   /** The same for the end of the batch. It is empty without `secondsLeft`. */
   projected: Record<string, string>;
+  /** The currency of each of those budgets, such as `'USD'`. */
+  currencies: Record<string, string>;
   /** What the unfinished jobs wait for, such as `'2 jobs wait for the answer to a question'`. */
   waits: string[];
   /** The builds that have produced the results, if workers have `RUNSTATE_BUILD`. */
@@ -32,20 +34,32 @@ export interface BatchProgress {
 
 export function noProgress(total: number | undefined): BatchProgress {
   const counts = { total, done: 0, failed: 0, reused: 0 };
-  return { ...counts, secondsLeft: undefined, spent: {}, projected: {}, waits: [], builds: new Set() };
+  return { ...counts, secondsLeft: undefined, spent: {}, projected: {}, currencies: {}, waits: [], builds: new Set() };
 }
 
-/** Keeps the progress of one loop. */
+/** The time and the amounts that a row takes on average. The next loop reads it from an event, in either SDK. */
+export interface PerRow {
+  seconds: number;
+  amounts: Record<string, string>;
+}
+
+/** Keeps the spending and the estimates of one loop. */
 export class Tracker {
-  /** The number of rows whose job has ended during the loop. Only these show what a row costs. */
-  ran = 0;
+  perRow: PerRow | undefined;
   readonly #progress: BatchProgress;
   readonly #beganAt = now();
-  readonly #currencies = new Map<string, string>();
+  #ran = 0;
+  #seconds = 0; // until the latest of those rows ended
   #spentBefore: Map<string, bigint> | undefined;
 
   constructor(progress: BatchProgress) {
     this.#progress = progress;
+  }
+
+  /** Counts rows whose job has ended during the loop. Only these show what a row costs. */
+  count(rows: number): void {
+    this.#ran += rows;
+    this.#seconds = (now() - this.#beganAt) / 1000;
   }
 
   /** Updates the spending and the estimates. Call it first before any job is sent. */
@@ -54,32 +68,37 @@ export class Tracker {
     const spent = new Map<string, bigint>();
     for (const { budget, amount, currency } of spending) {
       spent.set(budget, (spent.get(budget) ?? 0n) + signed(amount));
-      this.#currencies.set(budget, currency);
+      progress.currencies[budget] = currency;
     }
+    const format = (change: (amount: bigint, name: string) => bigint): Record<string, string> =>
+      Object.fromEntries(spent.entries().map(([name, amount]) => [name, formatAmount(change(amount, name))]));
     const before = (this.#spentBefore ??= spent);
-    progress.spent = Object.fromEntries(spent.entries().map(([name, amount]) => [name, formatAmount(amount)]));
-    if (this.ran === 0 || progress.total === undefined) return;
+    progress.spent = format((amount) => amount);
+    if (this.#ran > 0) {
+      const amounts = format((amount, name) => (amount - (before.get(name) ?? 0n)) / BigInt(this.#ran));
+      this.perRow = { seconds: this.#seconds / this.#ran, amounts };
+    }
+    if (this.perRow === undefined || progress.total === undefined) return;
+    const { seconds, amounts } = this.perRow;
     const left = Math.max(progress.total - progress.done, 0);
-    progress.secondsLeft = (((now() - this.#beganAt) / 1000) * left) / this.ran;
-    for (const [name, amount] of spent) {
-      const toCome = ((amount - (before.get(name) ?? 0n)) * BigInt(left)) / BigInt(this.ran);
-      progress.projected[name] = formatAmount(amount + toCome);
-    }
+    progress.secondsLeft = seconds * left;
+    progress.projected = format((amount, name) => amount + signed(amounts[name] ?? '0') * BigInt(left));
   }
+}
 
-  summary(): string {
-    const { done, total, failed, reused, secondsLeft, spent, projected } = this.#progress;
-    const parts = [total === undefined ? `${done} rows` : `${done}/${total} rows`];
-    if (failed > 0) parts.push(`${failed} failed`);
-    if (reused > 0) parts.push(`${reused} reused`);
-    if (secondsLeft) parts.push(`${clockTime(secondsLeft)} left`);
-    for (const [name, amount] of Object.entries(spent)) {
-      const expected = projected[name] ?? amount;
-      const of = expected === amount ? '' : ` of about ${money(expected)}`;
-      parts.push(`${name} ${money(amount)}${of} ${this.#currencies.get(name)}`);
-    }
-    return parts.join(', ');
+/** Returns the line that a loop shows. */
+export function summarize(progress: BatchProgress): string {
+  const { done, total, failed, reused, secondsLeft, spent, projected, currencies } = progress;
+  const parts = [total === undefined ? `${done} rows` : `${done}/${total} rows`];
+  if (failed > 0) parts.push(`${failed} failed`);
+  if (reused > 0) parts.push(`${reused} reused`);
+  if (secondsLeft) parts.push(`${clockTime(secondsLeft)} left`);
+  for (const [name, amount] of Object.entries(spent)) {
+    const expected = projected[name] ?? amount;
+    const of = expected === amount ? '' : ` of about ${money(expected)}`;
+    parts.push(`${name} ${money(amount)}${of} ${currencies[name]}`);
   }
+  return parts.join(', ');
 }
 
 function clockTime(seconds: number): string {
@@ -102,11 +121,11 @@ export class Bar {
     this.#isShown = isWanted && process.stderr.isTTY;
   }
 
-  draw(summary: string): void {
+  draw(): void {
     if (!this.#isShown) return;
     const { done, total, waits } = this.#progress;
     const bar = total ? '█'.repeat(BAR_WIDTH * Math.min(done / total, 1)).padEnd(BAR_WIDTH + 1) : '';
-    const lines = [bar + summary, waits.join('; ')].filter((line) => line !== '');
+    const lines = [bar + summarize(this.#progress), waits.join('; ')].filter((line) => line !== '');
     this.clear();
     const width = (process.stderr.columns || 80) - 1; // a line that wraps could not be cleared
     process.stderr.write(lines.map((line) => `${printable(line).slice(0, width)}\n`).join(''));

@@ -18,11 +18,14 @@ import { AuthError, ConflictError, CursorExpiredError, NotFoundError, Validation
 import { readPages, type SpendingRow } from '../../runs/spending.js';
 import { failureText } from '../jobs/job-status.js';
 import type { Address } from '../sending.js';
+import type { PerRow } from './progress.js';
 
 const POLL_SECONDS = 1;
 const PACE_MS = 50; // between two watches, so that each covers many rows of a fast batch
 const SENDING_MS = 5000; // for which a batch that ends waits to learn the IDs of the jobs that it is sending
 const IDS_MAX = 128; // in one read
+const DRY_RUN_ATTEMPTS = 2; // for which a dry run waits, so that one passing error shows as no failure
+const PROGRESS = 'batch_progress';
 const WITHDRAWN = 'row_withdrawn';
 const END_EVENTS = 'task.succeeded,task.failed,task.cancelled,task.expired';
 
@@ -38,6 +41,8 @@ export interface Ended {
 
 /** The jobs of one loop over a batch. */
 export class Window {
+  /** The unfinished jobs of which an attempt has failed during the loop. */
+  readonly retrying = new Set<string>();
   readonly #space: Space;
   readonly #place: { scopeId: string; mailboxId: string };
   readonly #retryFailed: boolean;
@@ -64,6 +69,10 @@ export class Window {
     this.#signal = signal;
   }
 
+  get size(): number {
+    return this.#pending.size;
+  }
+
   /** Sends new rows, and returns some that have ended. With `wait`, this may wait for a second. */
   async exchange(rows: NewRow[], wait: boolean): Promise<Ended[]> {
     if (this.#cursor === undefined && this.#mayWatch) await this.#watch(0);
@@ -75,9 +84,22 @@ export class Window {
   }
 
   /** Returns what the unfinished jobs are doing. Its `refusal` also covers those that have failed at a cap. */
-  async activity(): Promise<Wire<'Activity'>> {
+  async activity(isDryRun = false): Promise<Wire<'Activity'>> {
     const activity = await this.#get('GET /scopes/{scopeId}/activity', { params: { scopeId: this.#place.scopeId } });
+    for (const { taskId: id, attempt, error } of activity.retrying) {
+      if (!this.#pending.has(id)) continue;
+      this.retrying.add(id);
+      if (isDryRun && attempt >= DRY_RUN_ATTEMPTS) {
+        const outcomeReason = `a dry run does not wait for its next attempt after ${error}`;
+        this.#end({ ...this.#place, id, attempt, state: 'PENDING', outcomeReason } as Task);
+      }
+    }
     return { refusal: this.#atCap, ...activity };
+  }
+
+  /** Ends the backoff of the jobs of earlier loops, because the cause of their errors may have been fixed. */
+  async wakeRetrying(): Promise<void> {
+    await this.wake((await this.activity()).retrying.map(({ taskId }) => taskId));
   }
 
   async spending(): Promise<SpendingRow[]> {
@@ -97,10 +119,23 @@ export class Window {
 
   /** Emits the event from which the console shows the batch. The batch does not depend on it. */
   async publish(payload: Record<string, unknown>): Promise<void> {
-    const body = { scopeId: this.#place.scopeId, type: 'batch_progress', payload };
+    const body = { scopeId: this.#place.scopeId, type: PROGRESS, payload };
     await this.#space
       .call('POST /events', { body })
       .catch((error: unknown) => debug('failed to emit the progress of a batch: %s', describeError(error)));
+  }
+
+  /** Returns what an earlier loop has measured, if its event can still be read. */
+  async lastPerRow(): Promise<PerRow | undefined> {
+    const { scopeId } = this.#place;
+    const query = { scopeId, aggregate: `scope:${scopeId}`, types: PROGRESS, order: 'newest', limit: 1 } as const;
+    try {
+      const [event] = (await this.#get('GET /events', { query })).events;
+      return (event?.payload as { data: { perRow?: PerRow | null } } | undefined)?.data.perRow ?? undefined;
+    } catch (error) {
+      if (error instanceof AuthError) return undefined;
+      throw error;
+    }
   }
 
   /** Cancels the jobs that no worker has started. Never throws. */
@@ -211,7 +246,8 @@ export class Window {
       this.#pending.getOrInsert(successor, []).push(...this.#take(task.id));
       this.#unread.add(successor);
     } else if (isRefused && !isOld) {
-      this.#atCap = { budget: task.cause?.budget ?? '', message: failureText(task) };
+      this.#atCap = { budget: task.cause?.budget ?? '', key: task.cause?.key, message: failureText(task) };
+      this.retrying.delete(task.id);
     } else {
       this.#end(task);
     }
@@ -243,6 +279,7 @@ export class Window {
     this.#pending.delete(id);
     this.#unread.delete(id);
     this.#old.delete(id);
+    this.retrying.delete(id);
     return indexes;
   }
 
