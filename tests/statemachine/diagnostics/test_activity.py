@@ -22,7 +22,9 @@ def activity(jobs):
 def test_activity_says_what_a_job_waits_for(jobs):
     task = submit(jobs, "row")
     assert activity(jobs) == IDLE
-    jobs.settle(NO_WORKER_MS)
+    jobs.settle(NO_WORKER_MS // 2)
+    assert activity(jobs)["unserved"] == []
+    jobs.settle(NO_WORKER_MS // 2)
     assert activity(jobs)["waits"] == ["1 job waits for a worker to serve the queue 'agents'"]
     assert activity(jobs)["unserved"] == ["agents"]
     jobs.admit()

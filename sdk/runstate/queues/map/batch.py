@@ -208,7 +208,7 @@ class _Loop[I, R]:
                 if self._has_rows and clock.monotonic() >= self._check_at:
                     await self._check()
             self._progress.waits = []
-            self._tracker.estimate(await self._call(self._window.spending()))
+            self._tracker.estimate(await self._call(self._window.spending()), is_final=True)
         except (ScopeCancelledError, DeadlineExceededError) as error:
             raise self._stopped() from error
         finally:

@@ -80,8 +80,11 @@ class Tracker:
         self._ran += rows
         self._seconds = clock.monotonic() - self._began_at
 
-    def estimate(self, spending: Iterable[Mapping[str, Any]]) -> None:
-        """Update the spending and the estimates. Call it first before any job is sent."""
+    def estimate(self, spending: Iterable[Mapping[str, Any]], *, is_final: bool = False) -> None:
+        """Update the spending and the estimates. Call it first before any job is sent.
+
+        An earlier loop's figures serve only the final estimate, or a resumed batch would count its finished rows again.
+        """
         progress = self._progress
         spent = defaultdict[str, Decimal](Decimal)
         for row in spending:
@@ -93,7 +96,7 @@ class Tracker:
         elif self._ran:
             amounts = {name: f"{(amount - before.get(name, 0)) / self._ran:.12f}" for name, amount in spent.items()}
             self.per_row = {"seconds": self._seconds / self._ran, "amounts": amounts}
-        if self.per_row is not None and progress.total is not None:
+        if (self._ran or is_final) and self.per_row is not None and progress.total is not None:
             left = max(progress.total - progress.done, 0)
             amounts = self.per_row["amounts"]
             progress.seconds_left = self.per_row["seconds"] * left

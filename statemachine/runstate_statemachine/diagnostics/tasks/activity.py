@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import query
 from runstate_statemachine.diagnostics.awaited import WaitReader
+from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS, ready_since_ms
 from runstate_statemachine.diagnostics.tasks import progress
 from runstate_statemachine.diagnostics.waiters import summarize_resource
 from runstate_statemachine.primitives.budgets import accounts, reservations
@@ -57,7 +58,7 @@ class Activity(Response, frozen=True):
     `busy` counts those whose attempt has lasted at least a second. `waits` has the three most common reasons for
     waiting, each as a phrase with its count. It omits the wait for a busy worker. `refused` lists the tasks that wait
     because a budget has refused them, and `refusal` describes one of those refusals. `retrying` lists those that wait
-    after any other failed attempt. `unserved` names the queues in which a task waits for a first worker.
+    after any other failed attempt. `unserved` names the queues whose task has waited 30 seconds for a first worker.
     """
 
     busy: int
@@ -107,7 +108,7 @@ def _unfinished(view: View, run_id: str) -> Iterator[Message]:
 def _is_unserved(view: View, queue: Queue, task: Message) -> bool:
     """Return whether no worker has ever defined the queue or taken its work, although one has had time to start."""
     is_new = queue.job_options is UNSET and not last_activity_ms(view, queue.id)
-    return is_new and not queue.paused and not progress.has_worker(view, queue, task)
+    return is_new and not queue.paused and view.read_now_ms - ready_since_ms(view, task) >= NO_WORKER_MS
 
 
 def _refusal(view: View, task: Message, state: str) -> Refusal | None:

@@ -197,7 +197,7 @@ class Loop {
         if (this.#hasRows && now() >= this.#checkAt) await this.#check();
       }
       this.#progress.waits = [];
-      this.#tracker.estimate(await this.#window.spending());
+      this.#tracker.estimate(await this.#window.spending(), { isFinal: true });
     } catch (error) {
       throw error instanceof ScopeCancelledError || error instanceof DeadlineExceededError ? this.#stopped() : error;
     } finally {

@@ -62,8 +62,12 @@ export class Tracker {
     this.#seconds = (now() - this.#beganAt) / 1000;
   }
 
-  /** Updates the spending and the estimates. Call it first before any job is sent. */
-  estimate(spending: readonly SpendingRow[]): void {
+  /**
+   * Updates the spending and the estimates. Call it first before any job is sent.
+   *
+   * An earlier loop's figures serve only the final estimate, or a resumed batch would count its finished rows again.
+   */
+  estimate(spending: readonly SpendingRow[], { isFinal = false } = {}): void {
     const progress = this.#progress;
     const spent = new Map<string, bigint>();
     for (const { budget, amount, currency } of spending) {
@@ -78,7 +82,7 @@ export class Tracker {
       const amounts = format((amount, name) => (amount - (before.get(name) ?? 0n)) / BigInt(this.#ran));
       this.perRow = { seconds: this.#seconds / this.#ran, amounts };
     }
-    if (this.perRow === undefined || progress.total === undefined) return;
+    if ((this.#ran === 0 && !isFinal) || this.perRow === undefined || progress.total === undefined) return;
     const { seconds, amounts } = this.perRow;
     const left = Math.max(progress.total - progress.done, 0);
     progress.secondsLeft = seconds * left;
