@@ -90,7 +90,7 @@ MUTANTS = {
         "may_be_undone = execution",
         "may_be_undone = False and execution",
         "booking",
-        "--incident cancel@60",
+        "--incident cancel@57",
     ),
     # A cancelled question is not withdrawn at its routine's next call.
     "question-stays-open": Mutant(

@@ -31,7 +31,7 @@ PAST_FAULTS = {
     ),
     "import_loses_the_order_of_results": (
         "agent(race(agent(effect()), agent(raise_(outage='listed'))), approval())",
-        "--incident move@15",
+        "--incident move@14",
     ),
     "race_replay_ends_in_one_turn": (
         "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",
@@ -83,7 +83,7 @@ PAST_FAULTS = {
     "discarded_failure_breaks_an_imported_call": (
         "agent(draft(part='steady'), parallel(step(call(agent(raise_(outage='fatal'), streams=True), "
         "part='changing'), attempts=8), effect(), is_group=True), approval(), streams=True)",
-        "--seed 80160 --incident delay@9 --incident move@36 --incident outage@43",
+        "--seed 80160 --incident delay@8 --incident move@35 --incident outage@42",
     ),
     "outage_makes_replay_diverge": (
         "agent(parallel(sequence(once(), effect()), effect(takes=2)), approval())",
@@ -103,7 +103,7 @@ PAST_FAULTS = {
     ),
     "shared_declaration_ignores_outage_grace": (
         "agent(draft(), send(agent(model(), queue='impatient'), delay(), model()))",
-        "--incident outage@7",
+        "--incident outage@6",
     ),
     "late_hold_ignores_outage_grace": (
         "agent(draft(), parallel(model(), model()))",
@@ -180,7 +180,7 @@ PAST_FAULTS = {
         "agent(draft(), parallel(sequence(effect(queued=True), sub_agents(agent(effect(takes=0.7), streams=True)), "
         "part='fleeting'), sub_agents(agent(sequence(effect(), effect(part='changing')), streams=True))), "
         "effect(part='steady'), streams=True)",
-        "--seed 300025 --incident cancel-any@9 --incident cancel@20 --incident deploy@28 --incident deploy@29",
+        "--seed 300025 --incident cancel-any@8 --incident cancel@19 --incident deploy@26 --incident deploy@27",
     ),
     "cancelled_job_warns_of_a_pause": (
         "agent(step(parallel(ask(), checked_stream())))",

@@ -17,6 +17,7 @@ from runstate import ConfigError, ConflictError, NonRetryableError, RetryLater, 
 from runstate._core.session.session import Space
 from runstate._core.work.job_context import JOB
 from runstate.durable.history import store
+from runstate.durable.state.identity import open_history
 from tests.sdk.durable.scene import PATIENT, until, wait_for
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -176,13 +177,12 @@ def test_an_error_that_the_queue_lists_stays_final_without_its_class(client, nam
 
 def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(client, name, monkeypatch):
     """Jobs with one history ID stand for a job before and after a restore."""
-    load = store.Store.load
 
-    async def load_restored(self):
-        await load(self)
-        self.id = "restored"
+    async def open_restored(execution):
+        await open_history(execution)
+        execution.store.id = "restored"
 
-    monkeypatch.setattr(store.Store, "load", load_restored)
+    monkeypatch.setattr("runstate.queues.worker.attempt.open_history", open_restored)
     transfer = step(lambda: runstate.context().key, name="transfer")
     pay = step(lambda amount: [runstate.context().key, transfer()], name="pay")
     queue = client.queue(name, lambda order: pay(order["amount"]), durable=True)
@@ -632,4 +632,4 @@ def test_a_resumed_job_reads_once_and_survives_lost_responses(shared_space, name
         proxy.cut_replies(lambda request: b"/steps HTTP" in request, times=1)
         seen_twice(client, name, lambda: [append(n) for n in range(20)])
         methods = [request.split()[0] for request in proxy.requests if b"/steps" in request.partition(b"\r\n")[0]]
-    assert (calls, methods.count(b"GET"), methods.count(b"POST")) == (list(range(20)), 2, 41)
+    assert (calls, methods.count(b"GET"), methods.count(b"POST")) == (list(range(20)), 1, 41)

@@ -12,6 +12,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
+from runstate._core.runtime.loop import run_async
 from runstate.durable.engine.calls import IDLE_SECONDS
 from runstate.durable.history.store import Store
 from runstate.durable.state.routines import ROUTINE
@@ -41,6 +42,15 @@ def test_a_late_worker_takes_only_a_message_that_was_sent_in_time(scene, memory_
     scene.job.send("ok", "yes")
     memory_server.advance("1d")
     assert scene.finish() == result
+
+
+def test_a_wait_finds_a_message_that_arrived_after_the_admission_of_a_job_without_a_history(scene):
+    async def program():
+        await run_async(scene.job._space.request("POST", f"/tasks/{scene.job.id}/send", {"topic": "ok", "data": "yes"}))
+        return await areceive("ok", timeout=0)
+
+    scene.start(program)
+    assert scene.finish() == "yes"
 
 
 # ---------------------------------------------------------------------- several topics

@@ -37,7 +37,10 @@ async def open_history(execution: Execution) -> None:
         # This precedes the history's first write, because one without a stream marks the stream as incomplete.
         job.streams = True
         store.stream = JobStream(Outbox(job.delivery, store.keep_ms), execution.settings.stream)
-    await store.load()
+    if empty_id := job.delivery.message.get("emptyHistoryId"):
+        store.id = empty_id  # a wait reads the messages that have arrived since the admission
+    else:
+        await store.load()
     job.origin = store.origin
     if (needed := choose_version(job, store, version)) > version:
         report_once(

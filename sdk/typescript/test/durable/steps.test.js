@@ -13,6 +13,7 @@ import {
   RetryLater,
   step,
 } from 'runstate-cluster-sdk';
+import { routines } from '../../dist/durable/state/routines.js';
 import { holdTimers } from '../support/clocks.js';
 import { json, nextRequest, operations } from '../support/proxy.js';
 import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, range } from '../support/server.js';
@@ -53,13 +54,14 @@ describe('a step', () => {
   });
 
   test('has another key than a different call with its number, as after a restore', async (scene) => {
-    const { proxy, client } = await scene.proxied();
-    const empty = { historyId: 'same', lastRecord: 0, recordCount: 0, bytes: 0, records: [], messages: [] };
-    proxy.fault = ({ path }) => (path.includes('/steps?') ? json(200, empty) : undefined);
     const keyOf = step(() => context().key, { name: 'pay' });
     const outer = step(() => keyOf(), { name: 'refund' });
-    const queue = client.queue('refunds', ([inner, amount]) => (inner ? outer : keyOf)(amount), { durable: true });
-    scene.serve({}, client);
+    const restored = ([inner, amount]) => {
+      routines.getStore().execution.store.id = 'same';
+      return (inner ? outer : keyOf)(amount);
+    };
+    const queue = scene.rs.queue('refunds', restored, { durable: true });
+    scene.serve();
     for (const inner of [false, true]) {
       const [first, same, other] = await Promise.all([12, 12, 40].map((amount, job) => queue([inner, amount, job])));
       assert.deepEqual([same, other.split('-')[0]], [first, first.split('-')[0]]);
@@ -366,14 +368,14 @@ describe('an interrupt', () => {
 });
 
 describe('a durable queue', () => {
-  test('reads a history once for each attempt, writes twice for each step, and survives a lost response', async (scene) => {
+  test('reads a history once if it resumes, writes twice for each step, and survives a lost response', async (scene) => {
     const { proxy, client } = await scene.proxied();
     [scene.rs, proxy.fault] = [client, nextRequest('/steps', 'lose-response')];
     await scene.runTwice(async () => {
       for (const n of range(20)) await scene.act(n);
     });
     const count = (route) => operations(proxy).filter((each) => each === route).length;
-    assert.deepEqual([scene.effects, count('GET /tasks/*/steps'), count('POST /messages/*/steps')], [range(20), 2, 41]);
+    assert.deepEqual([scene.effects, count('GET /tasks/*/steps'), count('POST /messages/*/steps')], [range(20), 1, 41]);
   });
 
   test('is the only one whose worker reads a history', async (scene) => {

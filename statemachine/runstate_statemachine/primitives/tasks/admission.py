@@ -16,6 +16,7 @@ from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, Offer, Park, operation
 from runstate_statemachine.primitives.budgets.reservation_handlers import OnExpiry
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues import deliveries, lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
@@ -27,7 +28,7 @@ from runstate_statemachine.primitives.queues.records import UNDELIVERED, Message
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.primitives.queues.selection import budget_keys, dispatch
 from runstate_statemachine.primitives.queues.state import Queue
-from runstate_statemachine.primitives.tasks import bulk, retries
+from runstate_statemachine.primitives.tasks import bulk, retries, task_histories
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, ApiError
 from runstate_statemachine.schema.types import (
@@ -105,6 +106,9 @@ class TaskAdmitted(Response, frozen=True):
     the options that the producer did not give although they would have applied. `redelivered` is true if a handler may
     have started this work before: in an earlier attempt, before a postponement, or in the task that this one retries.
     `hasHook` is true if a failure hook follows unless the task succeeds.
+
+    If the request has a `historyFormat`, and the task has no history and no messages yet, `emptyHistoryId` is the
+    `historyId` that a read would return. The worker can then start without that read.
     """
 
     task_id: str
@@ -132,6 +136,7 @@ class TaskAdmitted(Response, frozen=True):
     omitted: Omitted | UnsetType = UNSET
     redelivered: bool | UnsetType = UNSET
     has_hook: bool | UnsetType = UNSET
+    empty_history_id: str | UnsetType = UNSET
 
 
 class TasksAdmitted(Response, frozen=True):
@@ -336,7 +341,14 @@ def _admit(
         omitted=(at_level_4 and _omitted(context, task)) or UNSET,
         redelivered=redelivered or UNSET,
         has_hook=(queue.hook_id is not UNSET and task.hook_for is UNSET) or UNSET,
+        empty_history_id=_empty_history_id(context, task) if request.history_format else UNSET,
     )
+
+
+def _empty_history_id(context: Context, task: Message) -> str | UnsetType:
+    if context.feature_level < 9 or histories.find(context, task.history_id) is not None:
+        return UNSET
+    return task_histories.public_id(context, task)
 
 
 def _is_retry(task: Message) -> bool:

@@ -2191,6 +2191,7 @@ export interface components {
             omitted?: ("label" | "ttl")[];
             redelivered?: boolean;
             hasHook?: boolean;
+            emptyHistoryId?: string;
         };
         TaskEvent: {
             eventId: string;

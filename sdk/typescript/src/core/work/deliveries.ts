@@ -39,6 +39,7 @@ export type Message = Wire<'ReceivedMessage'> &
       | 'retriedAt'
       | 'redelivered'
       | 'hasHook'
+      | 'emptyHistoryId'
       | 'omitted'
       | 'traceparent'
       | 'tracestate'

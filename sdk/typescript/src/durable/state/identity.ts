@@ -32,7 +32,10 @@ export async function openHistory(execution: Execution): Promise<void> {
     store.stream = new JobStream(new Outbox(job.delivery, store.keepMs), settings.stream);
     job.delivery.beforeOutcome = () => store.sendPieces();
   }
-  await store.load();
+  const { emptyHistoryId } = job.delivery.message;
+  // A wait reads the messages that have arrived since the admission.
+  if (emptyHistoryId) store.id = emptyHistoryId;
+  else await store.load();
   job.origin = store.origin;
   const needed = chooseVersion(job, store, settings.version);
   if (needed > settings.version) {
