@@ -102,7 +102,9 @@ class BatchEndpoint:
             PREFIXES[Access.SPACE] + "/batch",
             Access.SPACE,
             "Run up to 256 operations in one request. Each has its own result, returned in the same order. "
-            "A batch is not atomic, and cannot contain reads, waits or other batches.",
+            "A batch is not atomic, and cannot contain reads or other batches. It never waits, so `waitMs` is allowed "
+            "only for an acquire with `ttlSeconds`. If that must wait, it joins its queue and returns 202. Resume it "
+            "with a request of its own, which has the same body and idempotency key.",
             self.respond,
             request=Batch,
             response=BatchResults,

@@ -11,7 +11,8 @@ The endpoint validates, encodes and proposes the operation once. The state machi
 
 In a wait queue (`runstate_statemachine.leasing.wait_queue`), the operation first returns 202. The node watches the
 waiter and proposes the `take` operation when it changes. On a timeout or disconnect, the node leaves the queue. A
-client that set `ttlSeconds` keeps its position after a timeout and gets the 202, so that it can resume.
+client that set `ttlSeconds` keeps its position after a timeout and gets the 202, so that it can resume. In a batch, it
+gets the 202 at once.
 """
 
 import asyncio
@@ -60,7 +61,7 @@ async def wait_in_queue(
     """
     take, keyed = OPERATIONS[wait.take], decoded.idempotency is not None
     waiter, since = msgspec.json.decode(outcome.body), outcome.index
-    keeps_position = take.lookup is None and decoded.request.ttl_seconds is not None
+    keeps_position = _keeps_position(wait, decoded)
     until = call.wait_ends_at(decoded.wait_ms / 1000)
     call.waited = True
     with track_presence(call.connection, running) as presence, writes.registry.poll(presence, until) as poll:
@@ -109,6 +110,11 @@ async def confirm_pool_waiter(writes: WritePath, call: Call, waiter_id: str) -> 
     with suppress(Unavailable):  # the waiter keeps its position, and the next poll tries again
         await writes.propose(OPERATIONS["permit-waiters.confirm"], call, None, arguments)
     return True
+
+
+def _keeps_position(wait: Wait | None, decoded: DecodedOperation) -> bool:
+    """Return whether the request's waiter stays in its queue after the response."""
+    return wait is not None and OPERATIONS[wait.take].lookup is None and decoded.request.ttl_seconds is not None
 
 
 def _has_moved(writes: WritePath, call: Call) -> bool:
@@ -196,11 +202,12 @@ class OperationEndpoint:
             raise call.invalid
         idempotency = call.idempotency()
         arguments, wait_ms = self.decoder.read(call.values, call.query, call.body, bytes_max)
-        if wait_ms and call.connection is None:
-            raise ApiError(VALIDATION_FAILED, "waitMs: must be 0 in a batch")
         if self._server_fields is not None:
             arguments = await self._server_fields.check(arguments)
-        return DecodedOperation(idempotency, arguments, wait_ms, self.decoder)
+        decoded = DecodedOperation(idempotency, arguments, wait_ms, self.decoder)
+        if wait_ms and call.connection is None and not _keeps_position(self.declared.wait, decoded):
+            raise ApiError(VALIDATION_FAILED, "waitMs: must be 0 in a batch")
+        return decoded
 
     async def _run(self, call: Call, decoded: DecodedOperation, running: InFlightOperation | None) -> Outcome:
         """Execute a validated operation. `running` is set if it has an idempotency key."""
@@ -230,7 +237,7 @@ class OperationEndpoint:
         if declared.renews is not None and not call.hurried:
             await writes.wait_to_renew(declared, call, decoded.request)
         outcome = await writes.propose(declared, call, decoded.idempotency, decoded.arguments)
-        if outcome.status == WAITING and declared.wait is not None:
+        if outcome.status == WAITING and declared.wait is not None and call.connection is not None:
             return await wait_in_queue(writes, declared.wait, call, decoded, outcome, running)
         return outcome
 

@@ -28,6 +28,7 @@ from runstate._core.session.lease import STRETCHED_SECONDS, Lease, LeaseState
 from runstate._core.session.lease_renewer import RENEW_SHARE, SLOW_SECONDS
 from runstate._core.session.session import Space
 from runstate._core.transport.encoding import drop_none
+from runstate._core.transport.writes import STILL_WAITING
 from runstate._core.waits import deadlocks
 from runstate._core.work.endings import send_end
 from runstate._core.work.job_context import JOB, until_attempt_ends
@@ -45,7 +46,6 @@ from runstate.errors import (
 
 WAIT_SECONDS_MAX = 30.0  # the server's limit on a long poll
 WAITER_TTL_SECONDS_MAX = 86_400  # how long a waiter can keep its position across long polls
-STILL_WAITING = 202  # HTTP status: the long poll timed out, and the waiter keeps its position
 BUSY_SECONDS = 1.0  # default delay before retrying after CONCURRENCY_LIMITED
 EARLY_SECONDS = 0.5  # a long poll that returns this much too early was cut short by its node
 OVERTIME_SECONDS = 2.0  # grace period after the timeout, for a retry in flight through another node
@@ -255,7 +255,8 @@ async def _acquire_once(
 async def _request_grant(
     space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
 ) -> Acquisition:
-    reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
+    send = partial(space.request, "POST", request.path, body, idempotency_key=idempotency_key, **options)
+    reply = await send(may_share="ttlSeconds" in body and request.withdraw_path is not None)
     sent_at = reply.sent_at
     waiter_expires_at = reply.sent_at + body.get("ttlSeconds", 0)
     while reply.status == STILL_WAITING:
@@ -267,7 +268,7 @@ async def _request_grant(
         # An attempt without a response may have got the grant, which the next request would only replay.
         if not reply.in_doubt:
             sent_at = clock.now()  # not the reply's, because the waiter can be served while this request is being shed
-        reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
+        reply = await send()
     seconds = body.get("leaseSeconds")
     return record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, sent_at)
 

@@ -64,6 +64,15 @@ async def test_operations_of_a_batch_share_an_entry(api: Api) -> None:
 
 
 @served
+async def test_only_an_acquire_that_keeps_its_position_may_ask_to_wait(api: Api) -> None:
+    first = acquire(await api.run(), "a")
+    waiting = {**first["body"], "holder": "other", "waitMs": 30_000}
+    staying = {**first, "body": {**waiting, "ttlSeconds": 600}, "idempotencyKey": "i"}
+    results = (await batch(api, first, {**first, "body": waiting}, staying))["results"]
+    assert [result["status"] for result in results] == [201, 400, 202]
+
+
+@served
 async def test_idempotency_keys_apply_per_operation(api: Api) -> None:
     run = await api.run()
     one = await batch(api, acquire(run, "a", idempotencyKey="i"))

@@ -119,6 +119,7 @@ class Transport:
         busy_until: float = math.inf,
         read_only: bool = False,
         through_follower: bool = False,
+        may_share: bool = False,
     ) -> Reply:
         """Send a request, retrying on other nodes as needed.
 
@@ -139,6 +140,8 @@ class Transport:
             read_only: Whether a POST only reads. Like a GET, it then has no key and joins no batch.
             through_follower: Whether the first attempt of a read goes to a follower, which spares the leader.
                 Polls for work must not, because several nodes would then race for each job.
+            may_share: Whether the first attempt of a long poll may join a batch. It must have `ttlSeconds`, and its
+                caller must be able to withdraw it, because the server does not notice that one member has gone.
 
         Raises:
             ConfigError: The request is a write, and the cluster is below `FEATURE_LEVEL`.
@@ -150,6 +153,8 @@ class Transport:
         if method == "GET" or long_poll_seconds:
             require_ids(path)
         attempts = _RetryLoop(self, method, path + _query(query), body, key, long_poll_seconds)
+        if may_share:
+            attempts.share_poll()
         if within_seconds is None:
             within_seconds = self._config.timeout
         if attempt_seconds is None:
@@ -353,6 +358,10 @@ class _RetryLoop:
         self.is_new_work = False
         self.longest_seconds = self._config.attempt_seconds  # of one attempt
         self._is_optional = False
+
+    def share_poll(self) -> None:
+        """See `may_share` of `Transport.request`."""
+        self._send = self._coalescer.send_poll
 
     def make_optional(self) -> None:
         """See `Transport.watch`."""

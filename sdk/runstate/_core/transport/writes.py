@@ -39,8 +39,10 @@ GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
 GROUP_BYTES_MAX = 130_000  # a node that is short of memory still accepts a request of 128 KiB
 LONE_RETRIES_MAX = 32
 WAKE_GRID_SECONDS = 0.1
+STILL_WAITING = 202  # HTTP status: the long poll has ended, and the waiter keeps its position
 
 _SPACES = "/v1/spaces/"
+_SHARED_HEADERS = ("X-Max-Queue-Ms", "Idempotency-Attempt", "X-Require-Leader")
 
 
 class IdempotencyKeys:
@@ -175,10 +177,13 @@ class Coalescer:
     A retry is sent individually, so that calls fail independently. If `LONE_RETRIES_MAX` are in flight, further ones
     share batches again, because hundreds of new connections would make a slow node slower. Writes that an overloaded
     node has shed wake up on a common time grid, so that their retries share batches too.
+
+    A long poll that keeps its position in a wait queue can share a batch too, because most are granted at once. One
+    that must wait gets `STILL_WAITING`, and resumes in a request of its own.
     """
 
     def __init__(self, http: HttpClient, headers: Mapping[str, str]) -> None:
-        """`headers` are sent with each batch request, together with its writes' attempt number and queue time."""
+        """`headers` are sent with each batch request, together with the `_SHARED_HEADERS` of its writes."""
         self._http = http
         self._headers = headers
         self._open: dict[_GroupKey, _Group] = {}
@@ -219,6 +224,23 @@ class Coalescer:
             within_seconds = max(until - time(), 0.05)
         return await self._send_alone(method, url, target, headers, data, within_seconds)
 
+    async def send_poll(
+        self,
+        method: str,
+        url: str,
+        target: str,
+        headers: Mapping[str, str],
+        data: bytes | None,
+        within_seconds: float,
+    ) -> Response:
+        """Like `send`, for a small long poll in a space that keeps its position."""
+        space, _, _ = target.removeprefix(_SPACES).partition("/")
+        group_key = _group_key(url, space, within_seconds, headers)
+        response = await self._send_grouped(group_key, _operation(method, target, headers, data))
+        if response is not None and response.status != STILL_WAITING:
+            return response
+        return await self._http.send(method, url, target, headers, data, within_seconds)
+
     async def resend(
         self,
         method: str,
@@ -255,7 +277,7 @@ class Coalescer:
         return await self._http.send(method, url, target, headers, data, within_seconds)
 
     async def _post(self, key: _GroupKey, operations: Sequence[bytes]) -> Response:
-        headers = {**self._headers, "X-Max-Queue-Ms": key.queue_ms, "Idempotency-Attempt": key.attempt}
+        headers = {**self._headers, **dict(key.headers)}
         body = b'{"operations":[' + b",".join(operations) + b"]}"
         return await self._http.send("POST", key.url, f"{_SPACES}{key.space}/batch", headers, body, key.within_seconds)
 
@@ -320,8 +342,7 @@ class _GroupKey(NamedTuple):
     url: str
     space: str
     within_seconds: float
-    queue_ms: str
-    attempt: str
+    headers: tuple[tuple[str, str], ...]
 
 
 class _Group:
@@ -345,7 +366,8 @@ class _Group:
 
 
 def _group_key(url: str, space: str, within_seconds: float, headers: Mapping[str, str]) -> _GroupKey:
-    return _GroupKey(url, space, within_seconds, headers["X-Max-Queue-Ms"], headers["Idempotency-Attempt"])
+    shared = [(name, headers[name]) for name in _SHARED_HEADERS if name in headers]
+    return _GroupKey(url, space, within_seconds, tuple(shared))
 
 
 def _operation(method: str, target: str, headers: Mapping[str, str], data: bytes | None) -> bytes:

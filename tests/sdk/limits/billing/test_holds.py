@@ -62,6 +62,37 @@ def test_settlement_wins_over_a_later_release_even_if_cancelled(rs):
     until(rs, SETTLED)
 
 
+def test_concurrent_holds_share_a_request_and_those_that_must_wait_keep_their_order(rs, proxied):
+    proxy, client = proxied
+    granted = []
+
+    async def use(number, request):
+        acquired = await request
+        granted.append(number)
+        await acquired.release()
+
+    async def use_all(requests):
+        await asyncio.gather(*(use(number, request) for number, request in enumerate(requests)))
+
+    run_sync(use_all([hold(client, 600_000) for _ in range(4)]))
+    assert (granted, sum(map(is_acquire, proxy.requests))) == ([0, 1, 2, 3], 3)
+
+
+def test_cancelled_hold_of_a_shared_request_is_withdrawn(rs, proxied):
+    _, client = proxied
+
+    async def cancel_one(first, second):
+        cancelled = asyncio.create_task(first)
+        other = asyncio.create_task(second)
+        for _ in range(3):  # until their batch is on its way
+            await asyncio.sleep(0)
+        cancelled.cancel()
+        await (await other).settle(USED)
+
+    run_sync(cancel_one(hold(client, 600_000), hold(client, 600_000)))
+    until(rs, SETTLED)
+
+
 def test_lost_response_is_withdrawn(rs, proxied):
     proxy, client = proxied
     proxy.cut_replies(is_acquire)
