@@ -305,7 +305,6 @@ class Routine:
         refusals: Those of budgets, for its own unrecorded calls.
         callers: The tasks and threads that have made its steps, waits and model calls.
         is_inspected: Whether its tasks have been searched for work that a pause cuts off.
-        has_branches: Whether a task or thread other than its runner has made a call in it.
         running: The calls in it at any depth that have passed the gate, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read, each with what says whether its caller has
             stopped reading it.
@@ -327,13 +326,15 @@ class Routine:
         self.name = name
         self.key = key
         self.abandoned = Flag() if abandoned is None else abandoned
+        # A callback that referred to the routine would form a cycle, and keep the history until a garbage collection.
+        self._branched = Flag()
         with store.lock:
             self.give_ups = GiveUps(store, number)
             self.facts = Facts(store, number)
             self.replay = Replay(store.history, number)
             enclosing = None if parent is None else parent.results
             self.results: RecordedResults = RecordedResults(
-                store, number, self.replay, enclosing, lambda: self.has_branches
+                store, number, self.replay, enclosing, self._branched.is_set
             )
             execution.replays[number] = self.replay
         self.line = Line()
@@ -353,7 +354,6 @@ class Routine:
         self.refusals = Refusals()
         self.callers: WeakSet[Any] = WeakSet()
         self.is_inspected = False
-        self.has_branches = False
         self.busy: set[Busy] = set()
         self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
@@ -382,6 +382,11 @@ class Routine:
         if self.state in RAISED or self.execution.job.has_ended:
             return max(end.phase, Phase.CLOSED)
         return end.phase
+
+    @property
+    def has_branches(self) -> bool:
+        """Whether a task or thread other than its runner has made a call in it."""
+        return self._branched.is_set()
 
     @property
     def is_cut_short(self) -> bool:
@@ -471,7 +476,7 @@ class Routine:
         call = Busy(name, is_paid)
         self.busy.add(call)
         if current_runner() is not self.runner:
-            self.has_branches = True
+            self._branched.set()
         try:
             yield
         finally:
