@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any
 from urllib.parse import unquote
 
@@ -83,6 +84,7 @@ def api_of(path: str, content: bytes | None = None) -> Api | None:
     return None if _FREE.search(path) else _route(path)[0]
 
 
+@lru_cache(maxsize=256)
 def _route(path: str) -> tuple[Api | None, str | None, str]:
     """Return the API, the cloud and the model that a path names."""
     for pattern, api, cloud in _ROUTES:

@@ -44,6 +44,7 @@ _TAG_DEPTH = 8  # a tagged value counts as this many levels, because it takes mo
 _NUMPY_KINDS = {"b": bool, "i": int, "u": int, "f": float}
 _SURROGATES = {code: f"\\u{code:04x}" for code in range(0xD800, 0xE000)}
 _PLAIN = frozenset((str, int, float, bool, type(None), list, dict))
+_CONSTANTS = {None: "null", True: "true", False: "false"}
 _ROW_NAMES = 64
 _PLAIN_DEPTH = 16  # bounds how often `_is_plain` visits a value
 _PLAIN_FLOAT_MIN = 1e-4  # Python writes a smaller float with an exponent, and JavaScript may not
@@ -113,6 +114,8 @@ def _encode(value: Any, path: str, depth: int) -> str:
         return encode_basestring(value)
     if (kind is int or kind is float) and _is_plain(value, 0):
         return repr(value)
+    if value is None or kind is bool:
+        return _CONSTANTS[value]
     if kind is datetime and depth + _TAG_DEPTH <= _NESTING:  # rows often have one, and `_tagged` is slower
         return f'datetime("{value.isoformat()}")'
     if isinstance(value, str) or _is_plain(value, min(_PLAIN_DEPTH, _NESTING - depth)):

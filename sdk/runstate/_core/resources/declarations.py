@@ -57,7 +57,7 @@ class Declaration:
 
     async def resolve(self, space: Space) -> Resource:
         """Return the cached resource, or else call `declare_now`."""
-        return await space.cached(self._key, lambda: declare_now(space, *self._arguments))
+        return self.cached(space) or await space.cached(self._key, lambda: declare_now(space, *self._arguments))
 
     async def use[T](self, space: Space, call: Callable[[Resource], Awaitable[T]]) -> T:
         """Call `call` with the resource. If that has been deleted, declare it again and repeat the call."""

@@ -14,6 +14,7 @@ PLACES = 12
 
 _DECIMAL = re.compile(r"\s*[0-9]+(\.[0-9]+)?([eE]-[0-9]{1,3})?\s*")  # with the exponent of str(0.00004)
 _CEILING = Context(prec=1000, rounding=ROUND_CEILING)  # independent of the program's decimal context
+_TOO_LARGE = Decimal(10**308)
 
 
 def parse(amount: Amount, what: str) -> int:
@@ -25,7 +26,7 @@ def parse(amount: Amount, what: str) -> int:
         number = Decimal(amount) if _DECIMAL.fullmatch(amount) else None
     elif isinstance(amount, (int, Decimal)) and not isinstance(amount, bool):
         number = Decimal(amount)
-    if number is None or not number.is_finite() or not 0 <= number < 10**308:
+    if number is None or not number.is_finite() or not 0 <= number < _TOO_LARGE:
         raise ConfigError(f"{what}: must be an amount of 0 or more, such as 0.004 or '0.004', not {amount!r:.80}")
     return int(number.scaleb(PLACES, _CEILING).to_integral_value(context=_CEILING))
 

@@ -12,7 +12,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import Context
 from dataclasses import dataclass, field
 
-from runstate._core.resources.declarations import declare
 from runstate._core.resources.lookup import Resource, forget, put_by_name, with_named
 from runstate._core.runtime import clock, native
 from runstate._core.runtime.checking import refuse_in_check
@@ -349,7 +348,7 @@ class Ticket:
 
     async def _declare_limit(self, limit: Limit) -> Resource:
         space = self._run.space
-        found = await declare(space, limit.kind, limit.name, limit.settings)
+        found = await limit.declaration.resolve(space)
         if limit.kind == "budgets" and found["currency"] != "USD":
             raise ConfigError(
                 f"budgets: {limit.name!r} is in {found['currency']}, but a meter charges dollars; use a budget in USD"
@@ -357,7 +356,7 @@ class Ticket:
         if limit.kind != "allowances" or units(limit.option, *self._tokens) <= found["unitsLimit"]:
             return found
         forget(space, found)  # its limit may have been raised
-        return await declare(space, limit.kind, limit.name, limit.settings)
+        return await limit.declaration.resolve(space)
 
     async def _acquire_hold(self, resources: list[Resource], *, tentative: bool) -> Hold:
         account = self.account

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
 from itertools import chain
 from typing import Any, Literal
 
@@ -52,6 +53,14 @@ class Limit:
     pauses: tuple[Pause, ...] = ()
     key: str | None = None
 
+    @cached_property
+    def declaration(self) -> Declaration:
+        return Declaration(self.kind, self.name, self.settings)
+
+    @cached_property
+    def without_pauses(self) -> Limit:
+        return replace(self, pauses=())
+
 
 class Limits:
     """The resources of one meter, by model: those that it declares, and those stored at its last `refresh`."""
@@ -78,7 +87,7 @@ class Limits:
             _checked(self._by_model[model] + self._shared)
         declared = list(chain(self._shared, *self._by_model.values()))
         self._declared_names = tuple(limit.name for limit in declared)
-        self._declarations = [Declaration(limit.kind, limit.name, limit.settings) for limit in declared]
+        self._declarations = [limit.declaration for limit in declared]
         self.declares_budget = any(limit.kind == "budgets" for limit in declared)
         self._charges_nothing = budgets == {} and not self.declares_budget
         for limit in declared:
@@ -124,7 +133,7 @@ class Limits:
         own = with_stored(own, find_entry(self._stored_by_model, model) or [])
         shared = with_stored(self._shared, self._stored_shared)
         if _has_quota(own):
-            shared = [replace(limit, pauses=()) for limit in shared]
+            shared = [limit.without_pauses for limit in shared]
         elif not _has_quota(shared):
             shared.append(cooldown_quota(SHARED_COOLDOWN, self._name, ALL_PAUSES))
         return _checked(own + shared)
@@ -153,6 +162,7 @@ def _has_quota(limits: list[Limit]) -> bool:
     return any(limit.kind == "allowances" for limit in limits)
 
 
+@lru_cache(maxsize=1024)
 def cooldown_quota(name: str, key: str, pauses: tuple[Pause, ...]) -> Limit:
     """Return a quota that never runs short, and only carries cooldowns."""
     return Limit("cooldown", "allowances", name, _bucket(1_000_000, 1), pauses, key)

@@ -13,7 +13,6 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from urllib.parse import SplitResult, parse_qs
 
 from runstate.llm.accounts.limits import ALL_PAUSES, Limit, Pause, cooldown_quota
@@ -79,4 +78,4 @@ def with_keys(limits: Sequence[Limit], keys: Sequence[Limit]) -> list[Limit]:
     """Move a call's pauses from the meter's quotas to these keys, if its hold has room for them."""
     if len(keys) + sum(limit.kind == "allowances" for limit in limits) > QUOTAS_PER_HOLD:
         return list(limits)
-    return [*(replace(limit, pauses=()) for limit in limits), *keys]
+    return [*(limit.without_pauses for limit in limits), *keys]

@@ -10,6 +10,7 @@ import hashlib
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import takewhile
 from typing import Any
 
@@ -146,6 +147,7 @@ def secrets_of(request: Any) -> frozenset[str]:
     return frozenset(word for value in values for word in _SECRET.findall(value))
 
 
+@lru_cache(maxsize=256)
 def _is_secret(name: str) -> bool:
     return bool(_SECRET_NAME.search(_HARMLESS_WORD.sub("", name.lower())))
 
