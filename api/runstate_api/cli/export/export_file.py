@@ -24,7 +24,7 @@ HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
 REFERENCES = ("scopeId", "parentId", "mailboxId", "groupId", "taskId")  # fields that hold the ID of an earlier line
 REMEMBERED = ("run", "mailbox", "timer", "schedule", "group")
-REFERRED_TO = ("groupId", "hasHistory", "hasCost")  # fields of a task whose ID a later line can hold
+REFERRED_TO = ("groupId", "hasHistory", "hasCost", "hasFork")  # fields of a task whose ID a later line can hold
 LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "backlogLimit"}  # by line type
 OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.

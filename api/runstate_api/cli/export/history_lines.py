@@ -29,11 +29,17 @@ NAMED_MAX = 10  # jobs that an error lists
 def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
     """Yield the lines. A task that has a history is marked with `hasHistory`, so that an import remembers its ID.
 
+    So is one with `hasFork`. A fork names it only if it is exported, because its ID could be another job's elsewhere.
     Raises CommandError after the last line if they omit a job that could still resume.
     """
     exported = set()
+    forked = {history.fork_of for history in space_records(view, HISTORIES)}
+    originals: dict[object, str] = {}  # the ID of each such line so far, by its task ID
     for line in lines:
         task = view.rows(MESSAGES)[line["id"]] if line["type"] == "task" else None
+        if task is not None and task.task_id in forked:
+            originals[task.task_id] = task.id
+            line["hasFork"] = True
         history = None if task is None else histories.find(view, task.history_id)
         if task is None or history is None or history.message_id != task.id:
             yield line
@@ -45,6 +51,7 @@ def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
             format=history.format or None,
             keptUntil=_kept_until(history),
             undone=history.undone or None,
+            forkOf=originals.get(history.fork_of),
             inherited=history.inherited or None,
         )
         for batch in _batches(_messages(view, history)):
@@ -53,7 +60,8 @@ def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
         for batch in _batches(_records(view, history)):
             last = batch[-1]["number"]
             yield head | {"lastRecord": last, "records": batch}
-        if last < history.last_record or history.input:  # success can have deleted the last records
+        # Success can have deleted the last records, and a fork may have none yet.
+        if last < history.last_record or history.input or "forkOf" in head:
             kept = without_none(input=Raw(history.input) if history.input else None)
             yield head | {"lastRecord": history.last_record} | kept
     if view.feature_level >= 5:

@@ -273,6 +273,10 @@ class LineImporter:
         else:
             self._replay(line, discard | _pick(line, "cause"))
 
+    def _history(self, line: Line) -> None:
+        original = self._ids[line["forkOf"]] if "forkOf" in line else None  # which is None too if it was skipped
+        self._add_to_task("steps", line | {"forkOf": original})
+
     def _add_to_task(self, route: str, line: Line) -> None:
         try:
             self._call("POST", f"/tasks/{line['taskId']}/{route}", _fields(line, "taskId"))
@@ -333,7 +337,7 @@ class LineImporter:
 
         Unlike admission, receiving uses none of the quotas, pools and budgets that a task requires.
         """
-        take = _pick(line, "scopeId") | HOLDER | {"includeDescendants": False}
+        take = _pick(line, "scopeId", "build") | HOLDER | {"includeDescendants": False}
         taken = _poll(lambda: self._call("POST", f"/mailboxes/{line['mailboxId']}/recv", take))
         path, token = f"/messages/{taken['message']['id']}", {"token": taken["token"]}
         if line["state"] in ("SUCCEEDED", "COMPLETED"):
@@ -427,7 +431,7 @@ class LineImporter:
         "workLimit": lambda self, line: self._create("/work-limits", line),
         "once": _once,
         "task": _task,
-        "history": lambda self, line: self._add_to_task("steps", line),
+        "history": _history,
         "cost": lambda self, line: self._add_to_task("cost", line),
         "message": _message,
         "mailboxSettings": _mailbox_settings,

@@ -17,6 +17,7 @@ from runstate_statemachine.primitives.queues.records import (
     EXPIRED,
     FAILED,
     GROUP_FINALIZED,
+    SUCCEEDED,
     TASK_FINAL_STATES,
     UNSETTLED,
     Message,
@@ -139,6 +140,8 @@ def _task_fields(view: View, task: Message, state: str) -> Line:
         fields |= expiry(view, (task.ended_at_ms or view.wall_now_ms) + task.ttl_ms)
     exported = ["outcomeReason"] if state in TASK_FINAL_STATES else ["workLimit", "requirements"]
     exported += ["retriedAt", "originId", "resent", *(["cause"] if state == FAILED else [])]
+    if state in (SUCCEEDED, FAILED):  # an import delivers only those
+        exported.append("build")
     if state in (FAILED, CANCELLED) and view.rows(RUNS)[task.scope_id].keeps_tasks:  # its group can resend it
         exported += ["workLimit", "requirements"]
     if task.resent and (state, task.reason) == (CANCELLED, GROUP_FINALIZED):

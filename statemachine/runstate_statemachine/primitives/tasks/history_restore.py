@@ -77,6 +77,7 @@ class RestoreSteps(Request, frozen=True):
     kept_until: Time | None = None
     input: Payload | UnsetType = UNSET
     undone: bool = False
+    fork_of: Id | None = None
     inherited: Number | None = None
 
 
@@ -89,7 +90,7 @@ class RestoreSteps(Request, frozen=True):
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
     later_fields=LATER_FIELDS
-    | {"kept_until": 5, "input": 8, "undone": 8, "messages.offer": 9, "inherited": 9}
+    | {"kept_until": 5, "input": 8, "undone": 8, "messages.offer": 9, "fork_of": 9, "inherited": 9}
     | dict.fromkeys(ANSWER_FIELDS, 7),
 )
 def restore(context: Context, request: RestoreSteps) -> StepsAppended:
@@ -97,9 +98,9 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
 
     To add more, repeat the request with the next records or messages. Those that exist are skipped. `lastRecord` is the
     number up to which the records are then complete. A task that has succeeded keeps their content only until
-    `keptUntil`, and so does its `input`. With `undone`, a retry discards the records. `inherited` is that of a fork.
-    Fails with CONFLICT if the task is running, was retried, or has a history of its own. The `cost` of the records is
-    added to the task's.
+    `keptUntil`, and so does its `input`. With `undone`, a retry discards the records. A fork has `forkOf` and
+    `inherited`. Fails with CONFLICT if the task is running, was retried, or has a history of its own. The `cost` of the
+    records is added to the task's.
     """
     task = lifecycle.find_task(context, request.task_id)
     found = histories.find(context, task.history_id)
@@ -128,6 +129,7 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
         history,
         public_id=request.history_id,
         format=request.format or 0,
+        fork_of=request.fork_of or UNSET,
         inherited=request.inherited or UNSET,
         last_record=max(history.last_record, request.last_record),
         delivery_floor=max([history.delivery_floor or 0, *(record.delivery for record in request.records)]),

@@ -46,18 +46,46 @@ async def test_kept_history_keeps_its_input(api, move):
     assert history["input"] == {"to": "Lisbon"}
 
 
-@pytest.mark.parametrize(("step", "inherited"), [(1, None), (2, 1)])
 @served
-async def test_moved_fork_still_knows_which_records_are_copies(api, move, step, inherited):
-    taken = await start_step(api, await locate(api))
-    outcome = {"number": 2, "kind": "outcome", "ends": 1, "body": ""}
-    await post(api, f"/messages/{taken['messageId']}/steps", token=taken["token"], format=1, records=[outcome])
+async def test_hook_of_a_moved_fork_gets_only_the_steps_that_the_fork_has_run(api, move):
+    where = await locate(api)
+    taken = await start_step(api, where)
+    records = [{"number": 2, "kind": "outcome", "ends": 1, "body": ""}, {"number": 3, "kind": "step", "body": "bed"}]
+    await end(api, taken, "steps", format=1, records=records)
+    await end(api, taken, "nack", retry=False)
+    await api.call("PATCH", f"/mailboxes/{where['mailboxId']}", {"onFailure": "UNDO"})
+    api.key = await api.make_key("work", "read", "content")
+    await post(api, f"/tasks/{taken['taskId']}/fork", fromStep=3)
+    await move(api)
+
+    fork = await admit(api, await locate(api) | {"historyFormat": 6})
+    await end(api, fork, "steps", format=6, records=records[1:])
+    await end(api, fork, "nack", retry=False)
+    run = await api.call("PUT", "/runs/runstate.hooks", {})
+    hook_queue = await api.call("PUT", "/mailboxes/by-name/q.on_failure", {})
+    api.replica.advance(1)
+    hook = await admit(api, {"scopeId": run["id"], "mailboxId": hook_queue["id"]})
+    history = await api.call("GET", f"/tasks/{fork['taskId']}/steps?token={hook['token']}")
+    assert [each["number"] for each in history["records"] if each["kind"] == "step"] == [3]
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+@served
+async def test_moved_jobs_keep_their_build_and_name_an_original_that_has_moved_too(api, move, is_retried):
+    where = await locate(api)
+    await post(api, "/tasks", where, taskKey="trip", input={"to": "Lisbon"})
+    taken = await admit(api, where | {"build": "v1"})
     await end(api, taken, "nack", retry=False)
     api.key = await api.make_key("work", "read", "content")
-    key = (await post(api, f"/tasks/{taken['taskId']}/fork", fromStep=step))["taskKey"]
+    key = (await post(api, f"/tasks/{taken['taskId']}/fork", fromStep=1))["taskKey"]
+    await end(api, await admit(api, where | {"build": "v2"}))
+    if is_retried:  # a move leaves earlier generations behind
+        await post(api, f"/tasks/{taken['taskId']}/retry")
     await move(api)
-    history = await api.call("GET", f"/tasks/{(await tasks(api))[key]['id']}/steps")
-    assert history.body.get("inherited") == inherited
+    moved = await tasks(api)
+    expected = (None, None) if is_retried else ("v1", moved["trip"]["id"])
+    assert (moved["trip"].get("build"), moved[key].get("forkOf")) == expected
+    assert moved[key]["build"] == "v2"
 
 
 @served

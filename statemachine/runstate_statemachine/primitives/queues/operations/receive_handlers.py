@@ -201,6 +201,7 @@ class Receive(Request, frozen=True):
     wait_ms: WaitMs = 0
     include_descendants: bool = False
     history_format: HistoryFormat | None = None
+    build: Name | None = None
 
 
 class ReceivedMessage(Response, frozen=True):
@@ -262,14 +263,14 @@ def _undo(received: Received) -> list[RollBackDelivery]:
     errors=(NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED),
     events=("message.delivered", "task.started"),
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),
-    later_fields={"history_format": 4},
+    later_fields={"history_format": 4, "build": 9},
 )
 def receive(context: Context, request: Receive) -> Received | None:
     """Receive the next message or task of a run.
 
     Waits up to `waitMs`, and returns 204 if there is none. `includeDescendants` also receives from descendant runs.
     Task requirements are neither checked nor acquired. Fails with SCOPE_CANCELLED if the run has ended for any reason.
-    A task with recorded steps is skipped unless `historyFormat` covers them.
+    A task with recorded steps is skipped unless `historyFormat` covers them. `build` is only recorded, for an import.
     """
     run = dispatch.require_run(context, request.scope_id)
     queue = queues.find(context, request.mailbox_id)
@@ -294,6 +295,7 @@ def receive(context: Context, request: Receive) -> Received | None:
         seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,
         taken=NOTHING_ACQUIRED,
         history_format=request.history_format,
+        build=request.build,
     )
     return _receive_response(context, leased)
 
