@@ -104,8 +104,13 @@ def start_worker(tmp_path, memory, provider):
     environ = showing_warnings(tree_environ() | memory.environ() | OFFLINE | settings)
     del environ["SSL_CERT_FILE"]  # google-genai rejects the empty one of `tree_environ`
 
-    def start(name, command):
-        worker = Peer(name, command, tmp_path / f"{name}.log", environ=environ, directory=tmp_path)
+    # Some clients demand a key. The provider's address stays, so that it would log a request.
+    offline = {name: value for name, value in environ.items() if not name.startswith("RUNSTATE_")}
+    offline |= {name: "none" for name in offline if name.endswith("_API_KEY")}
+
+    def start(name, command, *, is_offline=False):
+        given = offline if is_offline else environ
+        worker = Peer(name, command, tmp_path / f"{name}.log", environ=given, directory=tmp_path)
         return stack.enter_context(closing(worker))
 
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Each recipe of `frameworks.md` stops at a cap, and resumes as a sub-agent after a wait and a kill."""
+"""Each recipe of `frameworks.md` resumes as a sub-agent after a wait and a kill, replays offline, and is capped."""
 
 from decimal import Decimal
 
@@ -21,17 +21,26 @@ from tests.frameworks.test_recipes import spend_the_rest
 from tests.quiet import assert_quiet
 from tests.sdk.streams.chat import page_of
 
+# With the files of exported jobs as arguments, a worker only replays those.
 PYTHON_WORKER = """
-clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m")
+import dataclasses, json, sys
+clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m", keep_history="1d")
 plain = runstate.queue("plain", handle, attempts=1, lease="10m")
 leads = runstate.agent("leads", lambda tickets: clerks.gather(tickets), pause_after=0, lease="10m")
-runstate.serve(queues=[clerks, plain, leads], check_replay=True)
+for file in sys.argv[1:]:
+    import runstate.testing
+    print(json.dumps({"kind": "replay", **dataclasses.asdict(runstate.testing.replay(clerks, file))}))
+if not sys.argv[1:]:
+    runstate.serve(queues=[clerks, plain, leads], check_replay=True)
 """
 NODE_WORKER = """
-const clerks = runstate.agent('clerks', runAgent, { attempts: 2, backoff: 0, lease: '10m' });
+import { testing } from 'runstate-cluster-sdk';
+const clerks = runstate.agent('clerks', runAgent, { attempts: 2, backoff: 0, lease: '10m', keepHistory: '1d' });
 const plain = runstate.queue('plain', runAgent, { attempts: 1, lease: '10m' });
 const leads = runstate.agent('leads', (tickets: string[]) => clerks.gather(tickets), { pauseAfter: 0, lease: '10m' });
-await runstate.serve({ queues: [clerks, plain, leads], checkReplay: true });
+const files = process.argv.slice(2);
+for (const file of files) console.log(JSON.stringify({ kind: 'replay', ...(await testing.replay(clerks, file)) }));
+if (files.length === 0) await runstate.serve({ queues: [clerks, plain, leads], checkReplay: true });
 """
 FAILING_TOOL = """const errors = new Map([['17', new RetryLater(0)], ['18', new TypeError('bug')]]);
 async function fail({ order }: { order: string }): Promise<string> {
@@ -102,6 +111,20 @@ TURNS = {
 }
 
 
+def assert_offline_replays_show_the_requests(jobs, command, start_worker, provider, folder):
+    sent = [each["body"] for each in provider.requests]
+    files = [folder / f"{job.id}.json" for job in jobs]
+    exports = [job.export(file) for job, file in zip(jobs, files, strict=True)]
+    replayer = start_worker("replayer", [*command, *map(str, files)], is_offline=True)
+    assert replayer.wait(HANG_SECONDS) == 0, replayer.output()
+    for exported, replayed in zip(exports, replayer.reports("replay"), strict=True):
+        first, _cut_off, repeated = (body for body in sent if exported["input"] in str(body))
+        assert [each["body"] for each in replayed["requests"]] == [first, repeated]
+        assert (replayed["result"], replayed["missing"]) == (exported["job"]["outcome"], [])
+    assert len(provider.requests) == len(sent)
+    assert_quiet(replayer.output(), *EXPECTED_WARNINGS)
+
+
 @pytest.mark.parametrize("title", TITLES)
 def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, start_worker, provider, memory, tmp_path):
     first, later = TURNS.get(title, TOOL_TURNS)
@@ -131,6 +154,9 @@ def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, star
     heir = start_worker("heir", command)
     assert [answer.strip() for answer in lead.result(HANG_SECONDS)] == [outcome] * 2, heir.output()
     assert len(provider.requests) == 6  # only the two that the kill cut off were repeated
+    jobs = [each.job for each in clerks.jobs()]
+    assert len(jobs) == 2
+    assert_offline_replays_show_the_requests(jobs, command, start_worker, provider, tmp_path)
     assert not has_shell or (tmp_path / "commands").read_text() == "ran\n" * 2
     assert_quiet(victim.output() + heir.output(), *EXPECTED_WARNINGS)
 
