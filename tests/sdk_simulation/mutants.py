@@ -66,8 +66,8 @@ MUTANTS = {
     # A retry of an agent reopened a failure that it had handled.
     "handled-failure": Mutant(
         "durable/other_jobs/recorded_call.py",
-        "if has_succeeded(ending) or self._results.is_handled(ending):",
-        "if has_succeeded(ending):",
+        "if ending.has_succeeded or self._results.is_handled(ending):",
+        "if ending.has_succeeded:",
         "agent(send(agent(raise_(outage='fatal')), result(in_step=True), result()), raise_(outage='fatal'))",
     ),
     # A step starts before the stream that has asked for it is recorded.

@@ -72,6 +72,9 @@ async def _result_stands(call: DurableCall) -> bool:
                 call.routine.results.write()  # its result depends on them
         except RunstateError as full:
             execution.end.stop(full)
+        if call.store.keep_ms:
+            with call.store.lock, suppress(RunstateError):  # only an offline replay needs them, so they fail no job
+                call.routine.facts.write()
     execution.has_left_calls = bool(call.routine.running)
     execution.end.note_handler_end("returned")
     await call.drain()

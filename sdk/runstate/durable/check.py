@@ -102,7 +102,7 @@ class Check:
                 if (needed := choose_version(self.job, self.store, self._settings.version)) > self._settings.version:
                     return Finding(f"it waits for a worker with at least version {needed}.")
                 execution = Execution(self.job, self.store, self._settings, Flag(), mode)
-                execution.requests = [] if self.store.history.has_ended else None
+                execution.requests = [] if self.store.history.end_state else None
                 self.execution = execution
                 if (finding := await self._replay(execution, handler)) is not None:
                     return finding

@@ -121,17 +121,12 @@ async def _replay[R](agent: Queue[Any, R], file: Fields, *, strict: bool) -> Rep
     space = agent.run.space
     job = file["job"]
     STAND_IN.set(_FileSession(space.session.options, file))
+    payloads.EXPORTED.set(file.get("payloads"))
     check = Check(space, message_of(job), agent.settings.durable, {})
     await check.load()
-    check.store.history.has_ended = True
-    stored = file.get("payloads", {})
-    for sha256, value in stored.items():
-        check.store.remember({payloads.MARKER: {"sha256": sha256}}, json.dumps(value))
-    input = file["input"]
-    if payloads.is_reference(input) and not check.store.needs_read(input):
-        input = {payloads.MARKER: {"inline": check.store.value_of(input)}}
+    check.store.history.end_state = job["state"]
     run = run_info(file["runs"][0 if job.get("useRun") else -1])
-    finding = await run_check(agent, check, "result", run, input)
+    finding = await run_check(agent, check, "result", run, file["input"])
 
     failed = f"failed to replay job {job['id']}"
     if check.execution is None or HANDLER not in check.execution.replays:
@@ -159,7 +154,8 @@ def _sort_calls(file: Fields, made: list[MadeRequest]) -> tuple[list[SentRequest
     requests = []
     missing = []
     for row in (each for each in file["records"] if each["kind"] == "model"):
-        step, model = row["number"], row.get("name", "")
+        step = row["number"]
+        model = row.get("name", "")
         if (request := by_step.get(step)) is None or request.record is None:
             is_in_step = "body" in row and row.get("parent", HANDLER) != HANDLER
             missing.append(MissingRequest(step, model, "in_step" if is_in_step else "discarded", None))
@@ -196,9 +192,8 @@ class _FileSession(Session):
     def __init__(self, options: Options, file: Fields) -> None:
         access = {"api_key": OFFLINE, "space_id": OFFLINE, "endpoints": "https://offline.invalid", "proxy": "none"}
         if "payloads" in file and resolve_payload_store(options.payload_store) is None:
-            access["payload_store"] = (
-                os.devnull
-            )  # a send needs one for a large input, although its replay writes nothing
+            # A send needs a store for a large input, although its replay writes nothing.
+            access["payload_store"] = os.devnull
         super().__init__(options.changed(**access))
         self._file = file
 
@@ -212,11 +207,12 @@ class _FileTransport(Transport):
 
     def __init__(self, config: Config, file: Fields) -> None:
         super().__init__(config)
-        job, records = file["job"], file["records"]
+        job = file["job"]
+        records = file["records"]
         last = max((each["number"] for each in records), default=0)
         history = {**file, "lastRecord": last, "recordCount": len(records), "bytes": 0, "more": False}
-        self._bodies = {f"/tasks/{each['id']}": {**each, "state": "SUCCEEDED"} for each in file["subAgents"]}
-        self._bodies |= {f"/tasks/{job['id']}": job, f"/tasks/{job['id']}/steps": history}
+        self._bodies = {f"/tasks/{each['id']}": each for each in (job, *file["subAgents"])}
+        self._bodies[f"/tasks/{job['id']}/steps"] = history
 
     async def request(self, method: str, path: str, body: Body | None = None, **options: Any) -> Reply:
         path = path.removeprefix(f"/v1/spaces/{OFFLINE}")

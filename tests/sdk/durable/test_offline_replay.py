@@ -50,7 +50,8 @@ def test_replay_needs_no_settings_and_returns_what_the_provider_was_sent(scene, 
             transport=httpx2.MockTransport(provide)
         )
         writer = define(client, f"{scene.name} writer", lambda text: f"{text} written", agent=True)
-        look_up = client.once(lambda: scene.effects.append("look up") or "found", name="look_up")
+        look_up = client.once(lambda: scene.effects.append("look up") or f"found {LARGE}", name="look_up")
+        publish = client.once(lambda text: scene.effects.append("publish") or text, name="publish")
         load = step(lambda: scene.effects.append("load") or LARGE, name="load")
 
         def ask(text):
@@ -58,9 +59,11 @@ def test_replay_needs_no_settings_and_returns_what_the_provider_was_sent(scene, 
             return http.post("http://provider.test/v1/chat/completions", json=body).json()["choices"][0]["message"]
 
         def handle(ticket):
-            facts = [look_up(), load()[:5], writer(ticket)[-7:], writer.gather(["a", LARGE])[1][-7:]]
+            facts = [look_up()[:5], load()[:5], writer(ticket)[-7:], writer.gather(["a", LARGE])[1][-7:]]
+            (job := writer.send("b")).result()
+            facts.append(job.status().state)
             client.emit("loaded")
-            return [ask(ask(f"{ticket[:5]} {facts}")["content"])["content"], runstate.context().job_id]
+            return [publish(ask(ask(f"{ticket[:5]} {facts}")["content"])["content"]), runstate.context().job_id]
 
         return define(client, scene.name, handle, **KEPT)
 
@@ -72,9 +75,30 @@ def test_replay_needs_no_settings_and_returns_what_the_provider_was_sent(scene, 
     assert (replayed.result, replayed.error, replayed.missing) == (["reply 2", scene.job.id], None, [])
     assert [each.body for each in replayed.requests] == sent
     assert [each.step for each in replayed.requests] == [each.number for each in scene.job.steps()][-2:]
-    assert (len(sent), scene.effects) == (2, ["look up", "load"])
+    assert (len(sent), scene.effects) == (2, ["look up", "load", "publish"])
 
 
+def test_fork_of_a_customer_is_replayed_with_its_answers_messages_and_sleeps(scene, tmp_path):
+    async def program():
+        facts = [await runstate.areceive("order"), await runstate.aask("Refund?"), runstate.context().run.key]
+        await scene.client.asleep("cool off", 0)
+        return await scene.ask(await scene.ask("draft", str(facts)))
+
+    with runstate.use(scene.client.child(key="acme")):
+        agent = scene.start(program, **KEPT)
+    scene.job.send("order", LARGE)
+    scene.pause()
+    scene.job.questions()[0].answer(True)
+    scene.finish()
+    scene.job = scene.job.fork(from_step=scene.job.steps()[-1].number, keep_answers=True)
+    result = scene.finish()
+    scene.job.export(path := tmp_path / "job.json")
+    replayed = replay(agent, path)
+    assert (replayed.result, result, replayed.missing) == ("draft-1-3", "draft-1-3", [])
+    assert replayed.requests[0].body["messages"] == opening("draft", str([LARGE, True, "acme"]))
+
+
+@pytest.mark.usefixtures("short_stall")
 def test_edited_prompt_fails_with_the_new_text_and_is_never_shown_as_sent(scene, export):
     prompts = {"system": "draft briefly", "user": "the ticket"}
 
@@ -128,6 +152,7 @@ def test_calls_that_a_replay_cannot_prove_are_missing(scene, export):
     assert (reasons(replayed), scene.effects) == (["unanswered", "in_step", "discarded"], ["research"])
 
 
+@pytest.mark.usefixtures("short_stall")
 def test_failed_job_is_replayed_up_to_its_last_record(scene, export):
     first = ["plan"]
 
@@ -136,7 +161,7 @@ def test_failed_job_is_replayed_up_to_its_last_record(scene, export):
         await scene.act("check")
         raise ValueError(await scene.ask("draft"))
 
-    agent = scene.deploy(program, **KEPT, attempts=1, replay_timeout=0.5)
+    agent = scene.deploy(program, **KEPT, attempts=1)
     replayed = replay(agent, path := export(agent))
     assert (replayed.result, len(replayed.requests), reasons(replayed)) == (None, 1, ["discarded", "unrecorded"])
     assert "which has no record" in replayed.error
@@ -152,7 +177,7 @@ def test_unfinished_step_of_a_failed_job_does_not_run(scene, export):
         scene.effects.append("email")
         raise ValueError("bounced")
 
-    agent = scene.deploy(notify, **KEPT, attempts=1, replay_timeout=0.5)
+    agent = scene.deploy(notify, **KEPT, attempts=1)
     assert "step 'notify'" in replay(agent, export(agent)).error
     assert scene.effects == ["inner", "email"]
 

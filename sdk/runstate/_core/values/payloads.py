@@ -14,6 +14,7 @@ passed `check_store`, so the cause is one that an operator can cure, such as an 
 
 from __future__ import annotations
 
+import copy
 import errno
 import hashlib
 import importlib
@@ -22,8 +23,9 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -56,6 +58,9 @@ OUTAGE_PAUSE_SECONDS = 30.0  # the longest pause between rounds
 SETTING = "runstate.configure(payload_store=...) or RUNSTATE_PAYLOAD_STORE"
 _PERMANENT = (PermissionError, FileNotFoundError, FileExistsError, NotADirectoryError, NotImplementedError)
 _checked: set[str] = set()
+
+# In an offline replay, the values that its file has, by their hashes.
+EXPORTED: ContextVar[Mapping[str, Any] | None] = ContextVar("runstate_exported_payloads", default=None)
 
 
 class Upload(dict[str, Any]):
@@ -244,6 +249,8 @@ def _put(files: Any, path: str, content: bytes, options: dict[str, float]) -> No
 
 
 def _read(store: str | None, digest: str, size: int, signal: Signal | None) -> Any:
+    if digest in (exported := EXPORTED.get() or {}):
+        return copy.deepcopy(exported[digest])
     if store is None:
         raise ConfigError(
             f"failed to read a value of {size} bytes: it is in a payload store, and this process has none. "

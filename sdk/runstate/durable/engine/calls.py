@@ -120,7 +120,6 @@ class DurableCall:
             self.execution.note_progress(self.gave_up_after)
         elif outcome is None:
             self._new_key = key
-            self.execution.note_unanswered_call()
         if record is not None:
             return {}
         digests = digest(made)

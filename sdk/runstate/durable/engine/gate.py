@@ -52,7 +52,7 @@ async def enter(call: DurableCall) -> AbstractContextManager[None]:
 
 def _has_records_to_check(call: DurableCall) -> bool:
     history = call.store.history
-    return call.start is not None and history.has_calls(call.start.number) and not history.has_ended
+    return call.start is not None and history.has_calls(call.start.number) and not history.end_state
 
 
 async def live_in_task[T](call: DurableCall, work: Callable[[], Coroutine[Any, Any, T]], *, outlives_caller: bool) -> T:

@@ -327,8 +327,9 @@ async def stop_checking(call: DurableCall) -> NoReturn:
     if execution.check == "history":
         call.routine.pause("", clock.monotonic() + DELAY_SECONDS_MAX)
         raise call.interrupt()
-    if not call.blocking:  # a call that was cancelled the first time has no record, and is cancelled again
+    has_result = call.store.history.end_state in (None, "SUCCEEDED")
+    if has_result and not call.blocking:  # the handler may have cancelled the call the first time, and will again
         await call.wait(execution.end.closed, execution.stall_seconds + (call.gave_up_after or 0))
     if execution.end.closed.is_set() or call.made is None:
         raise call.interrupt()
-    raise call.interrupt(DivergedError(f"the handler comes to {describe(call.made)}, which has no record."))
+    raise call.interrupt(DivergedError(f"the handler comes to {describe(call.made)}, which has no recorded result."))

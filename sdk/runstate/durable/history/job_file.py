@@ -31,6 +31,7 @@ def _values(file: Mapping[str, Any]) -> Iterator[Any]:
     tasks = [file["job"], *file["subAgents"]]
     for body in read_bodies(file["records"], ("outcome", "note")):
         yield body.get("stored")  # a step's result, or a message
+        yield from map(json.loads, body.get("facts", {}).values())  # the results of `once`
         tasks.append(body.get("task", {}))
     for task in tasks:
         yield task.get("outcome")

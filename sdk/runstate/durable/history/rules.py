@@ -65,9 +65,14 @@ class Record:
         return bool(self.body.get("ordered")) if self.kind == "note" else "withdrawn" not in self.body
 
     @property
+    def has_succeeded(self) -> bool:
+        """Whether it is the ending of another job that has a result."""
+        return "task" in self.body and self.body["task"]["state"] == "SUCCEEDED"
+
+    @property
     def is_error(self) -> bool:
         """Whether it is a failed call, or the ending of another job that has no result."""
-        return self.failed or ("task" in self.body and self.body["task"]["state"] != "SUCCEEDED")
+        return self.failed or ("task" in self.body and not self.has_succeeded)
 
     @property
     def place(self) -> float:
@@ -79,12 +84,12 @@ class History:
     """The records of a job that have not been discarded, as the worker of a `build` reads them.
 
     Attributes:
-        has_ended: Whether the job has ended, so that its tails are as final as its other records.
+        end_state: The job's state if it has ended. Its tails are then as final as its other records.
     """
 
     def __init__(self, records: Iterable[Record] = (), build: str | None = None) -> None:
         self.build = build
-        self.has_ended = False
+        self.end_state: str | None = None
         self._routines: defaultdict[int, dict[int, Record]] = defaultdict(dict)
         self._outcomes: dict[int, Record] = {}
         for record in records:
@@ -312,7 +317,7 @@ class Replay:
         self._by_conversation = {
             each.body[field]: each for each in records for field in CONVERSATIONS if field in each.body
         }
-        self._tail = set() if history.has_ended else set(history.tail(routine))
+        self._tail = set() if history.end_state else set(history.tail(routine))
         self._ambiguous = {each.body[name] for each in records for name in CONVERSATIONS.values() if name in each.body}
         self._occurrences: Counter[str] = Counter()
         self._first_requests: dict[str, str] = {}  # by conversation

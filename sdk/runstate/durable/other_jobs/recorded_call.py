@@ -27,7 +27,6 @@ from runstate.durable.history.store import Store
 from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.attempt_end import Phase
 from runstate.durable.state.pacing import Place
-from runstate.durable.state.recorded_results import has_succeeded
 from runstate.durable.state.routines import JobWait, Routine
 from runstate.durable.state.upcast_waits import Contender, is_polled
 from runstate.errors import LeaseLostError, NonRetryableError, NotFoundError, RunstateError
@@ -161,7 +160,7 @@ class _RecordedCall:
     async def _is_current(self, ending: Record) -> bool:
         """Return whether an ending still counts. A failure that nothing has followed gives way to a retry."""
         with self._store.lock:
-            if has_succeeded(ending) or self._results.is_handled(ending):
+            if ending.has_succeeded or self._results.is_handled(ending):
                 return True
         task = await self._read_again()
         with self._store.lock:
@@ -295,7 +294,7 @@ class _RecordedCall:
         child = self._child
         with self._store.lock:  # another routine may have an ending that has outlasted its job
             known = [note for note in self._store.children.get(child.id, ()) if "isReference" not in note.body]
-        note = next(filter(has_succeeded, known), None)
+        note = next((each for each in known if each.has_succeeded), None)
         try:
             if note is None:
                 try:

@@ -20,10 +20,6 @@ from runstate.durable.state.upcast_waits import Gaps
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
 
 
-def has_succeeded(ending: Record) -> bool:
-    return "task" in ending.body and ending.body["task"]["state"] == "SUCCEEDED"
-
-
 @dataclass
 class _Misses:
     """Consecutive waits for one job that have missed it since the routine's last record.
@@ -122,7 +118,7 @@ class RecordedResults:
                 return note
             # After an import, an ID that a new step has returned can be that of another job in the history.
             is_doubtful = note.number in self._store.imported and name == note.body.get("child")
-            if has_succeeded(note) and not (is_doubtful and self._replay.awaited is None):
+            if note.has_succeeded and not (is_doubtful and self._replay.awaited is None):
                 return note
         return None
 

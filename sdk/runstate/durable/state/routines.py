@@ -46,7 +46,6 @@ RAISED: tuple[State, ...] = ("raised", "failed")
 ENDED: tuple[State, ...] = ("returned", *RAISED)  # by itself
 
 _routine: ContextVar[Routine | None] = call_variable("runstate_routine", None)
-OFFLINE_STALL_SECONDS = 2.0
 OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Pause.name`
 RUNNING: set[Execution] = set()  # the attempts of this process
 
@@ -235,11 +234,6 @@ class Execution:
     def note_progress(self, within_seconds: float = 0) -> None:
         """Note that the replay has advanced, or will once a timer of the program has fired."""
         self.progress_at = max(self.progress_at, self.now() + within_seconds)
-
-    def note_unanswered_call(self) -> None:
-        """An offline replay has almost certainly come to its end then, so a test need not wait for `replay_timeout`."""
-        if self.requests is not None:
-            self.stall_seconds = min(self.stall_seconds, OFFLINE_STALL_SECONDS)
 
     @property
     def is_overdue(self) -> bool:

@@ -98,6 +98,11 @@ function writeLastNotes(routine: Routine): void {
   } catch (full) {
     routine.execution.end.stop(full);
   }
+  try {
+    if (routine.execution.store.keepMs) routine.facts.write();
+  } catch {
+    // Only an offline replay needs them, so they fail no job.
+  }
 }
 
 /**

@@ -73,7 +73,7 @@ export class Check {
       const job = this.#newJob();
       const needed = chooseVersion(job, store, settings.version);
       if (needed > settings.version) return { cause: `it waits for a worker with at least version ${needed}.` };
-      this.execution = new Execution(job, store, { ...settings }, mode); // an offline replay changes its settings
+      this.execution = new Execution(job, store, settings, mode);
       if (store.history.endState) this.execution.requests = [];
       const finding = await this.#replay(this.execution, handler);
       job.abort(new LeaseLostError('the replay check has ended')); // this stops the code that is still running

@@ -8,7 +8,6 @@ import { isPlainObject, parse, toJson } from '../core/runtime/json.js';
 import { Session, standIn } from '../core/session/session.js';
 import type { Operation } from '../core/transport/routes.js';
 import type { Reply } from '../core/transport/transport.js';
-import { isReference, MARKER } from '../core/values/payloads.js';
 import { Check } from '../durable/check.js';
 import { shorten } from '../durable/history/content.js';
 import { ALL_MESSAGES, changedParts, describe, digest, type MadeRequest } from '../durable/history/divergence.js';
@@ -80,6 +79,7 @@ export async function replay<I, R>(
   session.configure({ apiKey: OFFLINE, spaceId: OFFLINE, baseUrl: 'https://offline.invalid', proxy: 'none' });
   // A send needs a store for a large input, although its replay writes nothing.
   if (file.payloads && !session.connection.config.payloadStore) session.configure({ payloadStore: devNull });
+  session.connection.exportedPayloads = file.payloads;
   const request = readerOf(file);
   Object.assign(session.connection.transport, {
     request,
@@ -93,10 +93,8 @@ export async function replay<I, R>(
 function readerOf(file: ExportedJob): (operation: Operation) => Promise<Reply> {
   const { job, records, subAgents } = file;
   const history = { ...file, lastRecord: records.at(-1)?.number ?? 0, recordCount: records.length, bytes: 0 };
-  const bodies = new Map<string, object>(
-    subAgents.map((each) => [`/tasks/${each.id}`, { ...each, state: 'SUCCEEDED' }]),
-  );
-  bodies.set(`/tasks/${job.id}`, job).set(`/tasks/${job.id}/steps`, history);
+  const bodies = new Map<string, object>([job, ...subAgents].map((each) => [`/tasks/${each.id}`, each]));
+  bodies.set(`/tasks/${job.id}/steps`, history);
   return (operation) =>
     Promise.try(() => {
       const path = operation.path.replace(`/v1/spaces/${OFFLINE}`, '').split('?')[0]!;
@@ -109,16 +107,10 @@ function readerOf(file: ExportedJob): (operation: Operation) => Promise<Reply> {
 
 async function replayFile<R>(queue: QueueDefinition, file: ExportedJob, strict: boolean): Promise<ReplayedJob<R>> {
   const { space } = queue.run;
-  const { job, runs, payloads = {} } = file;
+  const { job, runs, input } = file;
   const check = new Check(space, messageOf(job), queue.durable!);
   await check.load();
-  const { store } = check;
-  store.history.endState = job.state;
-  for (const [sha256, value] of Object.entries(payloads)) {
-    store.remember({ [MARKER]: { sha256, bytes: 0 } }, toJson(value));
-  }
-  let { input } = file;
-  if (isReference(input) && !store.needsRead(input)) input = { [MARKER]: { inline: store.storedValue(input) } };
+  check.store.history.endState = job.state;
   const run = Run.admitted(space, runs.at(job.useRun ? 0 : -1)!);
   const { cause, result } = await runCheck(queue, check, 'result', run, input);
 

@@ -1,12 +1,12 @@
 // Replay an exported job without a cluster.
 
 import assert from 'node:assert/strict';
-import { mkdtemp, rm } from 'node:fs/promises';
+import { mkdtemp, mkdtempDisposable, rm } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { context, Meter, Runstate, step, testing } from 'runstate-cluster-sdk';
+import { ask, context, Meter, receive, Runstate, step, testing, use } from 'runstate-cluster-sdk';
 import { LARGE, MemoryStore } from '../support/memory-store.js';
-import { test } from './scene.js';
+import { STUCK, test } from './scene.js';
 
 const KEPT = { isAgent: true, keepHistory: '7d' };
 const CHAT = 'http://provider.test/v1/chat/completions';
@@ -32,16 +32,18 @@ test('a replay needs no cluster, and returns what the provider was sent', async 
   const deploy = (rs) => {
     const meter = new Meter('llm', { rpm: 100_000, runstate: rs, fetch: provide });
     const writer = rs.agent('writer', (text) => `${text} written`);
-    const lookUp = rs.once(() => scene.effects.push('look up'), { name: 'lookUp' });
+    const lookUp = rs.once(() => scene.effects.push('look up') && `found ${LARGE}`, { name: 'lookUp' });
+    const publish = rs.once((text) => scene.effects.push('publish') && text, { name: 'publish' });
     const load = step(() => scene.effects.push('load') && LARGE, { name: 'load' });
-    const ask = async (content) => {
+    const chat = async (content) => {
       const body = JSON.stringify({ model: 'gpt-4o', messages: [{ role: 'user', content }] });
       return (await (await meter.fetch(CHAT, { method: 'POST', body })).json()).choices[0].message.content;
     };
     const handle = async (ticket) => {
       const facts = [await lookUp(), await load(), await writer(ticket), ...(await writer.gather(['a', LARGE]))];
       await rs.emit('loaded');
-      return [await ask(await ask(facts.map((fact) => String(fact).length).join())), context().jobId];
+      const reply = await chat(await chat(facts.map((fact) => String(fact).length).join()));
+      return [await publish(reply), context().jobId];
     };
     return rs.agent('tickets', handle, { keepHistory: '7d' });
   };
@@ -53,7 +55,27 @@ test('a replay needs no cluster, and returns what the provider was sent', async 
     requests.map(({ body }) => body),
     sent,
   );
-  assert.deepEqual([sent.length, scene.effects], [2, ['look up', 'load']]);
+  assert.deepEqual([sent.length, scene.effects], [2, ['look up', 'load', 'publish']]);
+});
+
+test('the fork of a customer is replayed with its answers, messages and sleeps', async (scene) => {
+  const program = async () => {
+    const facts = [await receive('order'), await ask('Refund?'), context().run.key];
+    await scene.rs.sleep('cool off', 0);
+    return scene.ask(await scene.ask('draft', facts.join()));
+  };
+  const agent = await use(scene.rs.child(undefined, { key: 'acme' }), () => scene.start(program, KEPT));
+  await scene.job.send('order', 17);
+  await scene.pause();
+  await (await scene.job.questions())[0].answer(true);
+  await scene.finish();
+  scene.job = await scene.job.fork({ fromStep: (await scene.job.steps()).at(-1).number, keepAnswers: true });
+  assert.equal(await scene.finish(), 'draft-1-3');
+  await using folder = await mkdtempDisposable(join(tmpdir(), 'replay-'));
+  const path = join(folder.path, 'job.json');
+  await scene.job.export(path);
+  const { result, requests, missing } = await testing.replay(agent, path);
+  assert.deepEqual([result, missing, requests[0].body.messages[1].content], ['draft-1-3', [], '17,true,acme']);
 });
 
 test('an edited prompt fails with the new text, and is never shown as sent', async (scene, t) => {
@@ -64,7 +86,7 @@ test('an edited prompt fails with the new text, and is never shown as sent', asy
     await scene.act('check');
     return scene.ask(system, user);
   };
-  const agent = scene.define(program, KEPT);
+  const agent = scene.define(program, { ...KEPT, ...STUCK });
   const path = await exported(scene, t, agent);
   system = 'draft at length';
   await assert.rejects(testing.replay(agent, path), /\(record 4\) has the same messages.*draft at length/s);

@@ -27,20 +27,11 @@ class ExportTask(Request, frozen=True):
     cursor: Cursor | None = None
 
 
-class SubAgent(Response, frozen=True):
-    """A child that has succeeded, and its result."""
-
-    id: str
-    task_key: str
-    scope_id: str
-    outcome: Raw
-
-
 class ExportedJob(Response, frozen=True, kw_only=True):
     """A page of an exported job. `exportedJob` is the version of the format.
 
     `runs` has the task's run and its ancestors, nearest first, without those of groups. The fields from `historyId` to
-    `messages` are those of `GET /tasks/{taskId}/steps` with `bodies`.
+    `messages` are those of `GET /tasks/{taskId}/steps` with `bodies`. `subAgents` has the children that have succeeded.
     """
 
     exported_job: int
@@ -54,7 +45,7 @@ class ExportedJob(Response, frozen=True, kw_only=True):
     inherited: int | UnsetType = UNSET
     records: list[StepView]
     messages: list[SentView]
-    sub_agents: list[SubAgent]
+    sub_agents: list[TaskView]
     next_cursor: str | None
 
 
@@ -96,7 +87,7 @@ def export(view: View, request: ExportTask) -> ExportedJob:
         inherited=steps.inherited,
         records=steps.records,
         messages=steps.messages,
-        sub_agents=[SubAgent(each.task_id, each.key, each.scope_id, Raw(each.outcome or b"null")) for each in children],
+        sub_agents=[task_view(view, each) for each in children],
         next_cursor=encode_cursor((steps.next_record, steps.next_message, child)) if steps.more or more else None,
     )
 

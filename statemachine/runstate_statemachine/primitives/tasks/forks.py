@@ -124,7 +124,7 @@ def content_obstacle(view: View, task: Message) -> str | None:
     if task.state == SUCCEEDED:
         return (
             "it has succeeded, and its content has been deleted; to keep that of later jobs, make their queue durable, "
-            "and set or raise its keep_history (keepHistory in TypeScript)"
+            "and set or raise its keep_history (keepHistory in TypeScript), which applies once they record a call"
         )
     return f"it is {task.state}, and its input was not kept; send the input again"
 
@@ -212,7 +212,7 @@ def _kept_records(view: View, history: History, request: ForkTask) -> list[Histo
     if step > max(history.last_record, 1):
         raise _conflict(request, "it has no such step; choose one that `runstate explain` lists")
     if step - 1 > COPIED_MAX:
-        raise _conflict(request, f"a fork copies at most {COPIED_MAX:,} records; choose an earlier step")
+        raise _conflict(request, f"a fork copies at most {COPIED_MAX:,} records; choose a step up to {COPIED_MAX + 1}")
     view.search(step - 1)
     found = (histories.find_record(view, history, number) for number in range(1, step))
     records = [

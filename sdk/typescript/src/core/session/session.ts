@@ -27,6 +27,8 @@ export interface Connection {
   readonly leases: Leases;
   /** Facts about the cluster that rarely change, such as the ID that belongs to a name. */
   readonly cache: SingleFlightCache;
+  /** In an offline replay, the values of the payload store that its file has, by their hashes. */
+  exportedPayloads?: Record<string, unknown> | undefined;
 }
 
 /** In an offline replay, every client uses this connection, so none can reach a cluster. Detached work keeps it too. */

@@ -660,7 +660,7 @@ export interface components {
             inherited?: number;
             records: components["schemas"]["StepView"][];
             messages: components["schemas"]["SentView"][];
-            subAgents: components["schemas"]["SubAgent"][];
+            subAgents: components["schemas"]["TaskView"][];
             nextCursor: string | null;
         };
         FailOnce: {
@@ -1240,6 +1240,7 @@ export interface components {
             waitMs?: number;
             includeDescendants?: boolean;
             historyFormat?: number | null;
+            build?: string | null;
         };
         MessagesRenewRequest: {
             token: string;
@@ -2156,12 +2157,6 @@ export interface components {
             streams: components["schemas"]["StreamPosition"][];
             waitMs?: number;
         };
-        SubAgent: {
-            id: string;
-            taskKey: string;
-            scopeId: string;
-            outcome: unknown;
-        };
         TakenBack: {
             messageId: string;
         };
@@ -2337,6 +2332,7 @@ export interface components {
             keptUntil?: string | null;
             input?: unknown;
             undone?: boolean;
+            forkOf?: string | null;
             inherited?: number | null;
         };
         TasksRetried: {

@@ -19,7 +19,7 @@ import type { PayloadStore } from '../../config/config.js';
 import { ConfigError, NotFoundError, ResultTooLargeError, UnavailableError, ValidationError } from '../../errors.js';
 import { outsideCalls } from '../runtime/call-state.js';
 import { now, startTimer, timings } from '../runtime/clock.js';
-import { isPlainObject, NotJson, parse, stringify } from '../runtime/json.js';
+import { isPlainObject, NotJson, parse, stringify, toJson } from '../runtime/json.js';
 import { describeError } from '../runtime/log.js';
 import { retry } from '../runtime/retry.js';
 import { abortable, withController } from '../runtime/signals.js';
@@ -222,6 +222,8 @@ export async function writeObject(space: Space, content: Uint8Array, what: strin
 
 /** Returns the JSON text of an object. Throws `ConfigError`, `NotFoundError`, `ValidationError` or `UnavailableError`. */
 export async function readObject(space: Space, { sha256, bytes }: Digest, wait: StoreWait): Promise<string> {
+  const exported = space.connection.exportedPayloads?.[sha256];
+  if (exported !== undefined) return toJson(exported);
   if (!hasStore(space)) {
     throw new ConfigError(
       `failed to read a value of ${bytes} bytes: it is in a payload store, and this process has none. ` +

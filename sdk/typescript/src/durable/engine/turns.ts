@@ -219,7 +219,9 @@ export function stopChecking(routine: Routine, call: NotedCall): Interrupted {
   const { execution } = routine;
   if (execution.end.closed.aborted) return routine.interrupt();
   if (execution.check === 'result') {
-    return routine.interrupt(new DivergedError(`the handler comes to ${describe(call)}, which has no record.`));
+    return routine.interrupt(
+      new DivergedError(`the handler comes to ${describe(call)}, which has no recorded result.`),
+    );
   }
   routine.pause(call.kind, now() + DELAY_MS_MAX);
   return routine.interrupt();

@@ -39,7 +39,13 @@ export async function assemble(
 function valuesOf({ input, job, subAgents, records }: ExportedJob): unknown[] {
   const bodies = readBodies(records, ['outcome', 'note']);
   const tasks: { outcome?: unknown; input?: unknown }[] = [job, ...subAgents, ...bodies.map(({ task }) => task ?? {})];
-  return [input, ...bodies.map(({ stored }) => stored), ...tasks.flatMap((task) => [task.outcome, task.input])];
+  const facts = bodies.flatMap((body) => Object.values((body.facts ?? {}) as Record<string, string>));
+  return [
+    input,
+    ...bodies.map(({ stored }) => stored), // the results of steps, and messages
+    ...facts.map((text) => parse(text)), // the results of `once`
+    ...tasks.flatMap((task) => [task.outcome, task.input]),
+  ];
 }
 
 /** Writes an exported job. A new file is private, because it has the job's content. */

@@ -96,9 +96,14 @@ export function timeoutsOf(job: string): string {
   return `${job} with a timeout`;
 }
 
+/** Returns whether a record is the ending of another job that has a result. */
+export function hasSucceeded({ body }: HistoryRecord): boolean {
+  return (body.task as { state: string } | undefined)?.state === 'SUCCEEDED';
+}
+
 /** Returns whether a record is a failed call, or the ending of another job that has no result. */
-export function isError({ failed, body }: HistoryRecord): boolean {
-  return failed === true || (body.task !== undefined && (body.task as { state: string }).state !== 'SUCCEEDED');
+export function isError(record: HistoryRecord): boolean {
+  return record.failed === true || (record.body.task !== undefined && !hasSucceeded(record));
 }
 
 export function isStart({ kind }: { kind: string }): boolean {

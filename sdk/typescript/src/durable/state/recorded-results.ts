@@ -8,7 +8,15 @@
 import type { Task } from '../../core/waits/tasks.js';
 import { failedJobIds, RetryLater } from '../../core/work/verdicts.js';
 import type { Description } from '../history/exceptions.js';
-import { type Body, type HistoryRecord, placeOf, type Replay, takesTurn, timeoutsOf } from '../history/rules.js';
+import {
+  type Body,
+  hasSucceeded,
+  type HistoryRecord,
+  placeOf,
+  type Replay,
+  takesTurn,
+  timeoutsOf,
+} from '../history/rules.js';
 import type { Store } from '../history/store.js';
 import { Gaps } from './upcast-waits.js';
 
@@ -32,10 +40,6 @@ interface Misses {
   delayMs: number;
   /** When the last one ended. */
   endedAt: number;
-}
-
-export function hasSucceeded({ body }: HistoryRecord): boolean {
-  return (body.task as Task | undefined)?.state === 'SUCCEEDED';
 }
 
 export function missesOf({ body }: HistoryRecord): Record<string, StoredMisses> {

@@ -149,8 +149,6 @@ export interface NotedCall extends Made {
  */
 export type State = 'running' | 'returned' | 'threw' | 'failed';
 
-const OFFLINE_STALL_MS = 2000;
-
 /** The durable part of an `Attempt`, which all its routines share. */
 export class Execution {
   /** Decides how it ends. */
@@ -200,11 +198,6 @@ export class Execution {
   now(): number {
     this.#now = Math.max(this.#now, now() - this.job.space.unreachableMs());
     return this.#now;
-  }
-
-  /** An offline replay has almost certainly come to its end then, so a test need not wait for `replayTimeout`. */
-  noteUnansweredCall(): void {
-    if (this.requests) this.settings.stallMs = Math.min(this.settings.stallMs, OFFLINE_STALL_MS);
   }
 
   /** Calls `callback` once `now` has reached a deadline, unless that becomes infinite. Returns what cancels this. */
@@ -375,7 +368,6 @@ export class Routine {
   /** Notes a call that is made now, and the record that it matches. */
   noteCall(made: Made, record: HistoryRecord | undefined): NotedCall {
     if (record) return made;
-    this.execution.noteUnansweredCall();
     const call = { ...made, digests: digest(made) };
     if (this.replay.awaited) this.unmatched.push(call);
     return call;
