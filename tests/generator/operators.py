@@ -209,7 +209,7 @@ class Operator:
         return [job for job in self._jobs if job is not self.root and self.trace.members[job["label"]].is_private]
 
     def _repair(self):
-        """Follow "Repair a job" in the manual, if the root has a finished draft."""
+        """Follow "Retry from a step" in the manual, if the root has a finished draft."""
         trace = self.trace
         if trace.edition > 1 or self.owes_retry or self.root["state"] == "SUCCEEDED":
             return
