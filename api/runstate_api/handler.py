@@ -114,7 +114,8 @@ class RequestHandler:
         keep_alive = not (last or self.draining)
         endpoint = self._find(call)
         if (requirement := headers.get("X-Require-Leader")) is not None:
-            call.set_leader_requirement(requirement, is_query=endpoint.name in QUERIES)
+            is_batch = endpoint.name == "batch"  # which checks the keys of its operations
+            call.set_leader_requirement(requirement, needs_key=not (is_batch or endpoint.name in QUERIES))
         connection.set_optional(endpoint.name in self._routine_polls)
         code = ""
         self.in_flight += 1

@@ -145,7 +145,11 @@ class BatchEndpoint:
             raise call.invalid
         if call.query:
             raise ApiError(VALIDATION_FAILED, "query: a batch takes no query parameters")
-        return decode_body(self._decode, call.body, self._bounds).operations
+        items = decode_body(self._decode, call.body, self._bounds).operations
+        if call.requires_leader and not all(item.idempotency_key for item in items):
+            text = "X-Require-Leader: a batch that is ended must be safe to retry; add each idempotencyKey"
+            raise ApiError(VALIDATION_FAILED, text)
+        return items
 
     async def _start(self, batch: Call, items: list[BatchItem]) -> list[asyncio.Task[Outcome]]:
         """Start the items in order."""

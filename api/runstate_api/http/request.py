@@ -140,12 +140,12 @@ class Call:
         else:
             self.invalid = ApiError(VALIDATION_FAILED, "X-Max-Wait-Ms: must be a whole number of milliseconds")
 
-    def set_leader_requirement(self, header: str, *, is_query: bool) -> None:
+    def set_leader_requirement(self, header: str, *, needs_key: bool) -> None:
         """Parse the X-Require-Leader header. It makes the call invalid unless a retry would be safe."""
-        only_reads = is_query or self.method in ("GET", "HEAD")
+        needs_key = needs_key and self.method not in ("GET", "HEAD")
         if header not in ("true", "false"):
             self.invalid = ApiError(VALIDATION_FAILED, "X-Require-Leader: must be true or false")
-        elif header == "true" and not only_reads and self.idempotency_key is None:
+        elif header == "true" and needs_key and self.idempotency_key is None:
             text = "X-Require-Leader: a write that is ended must be safe to retry; add an Idempotency-Key header"
             self.invalid = ApiError(VALIDATION_FAILED, text)
         else:

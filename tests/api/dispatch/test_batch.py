@@ -73,6 +73,15 @@ async def test_only_an_acquire_that_keeps_its_position_may_ask_to_wait(api: Api)
 
 
 @served
+async def test_a_batch_that_requires_a_leader_needs_a_key_for_each_operation(api: Api) -> None:
+    run = await api.run()
+    keyed = acquire(run, "a", idempotencyKey="i")
+    headers = {"X-Require-Leader": "true"}
+    assert (await batch(api, keyed, acquire(run, "b"), headers=headers)).status == 400
+    assert (await batch(api, keyed, headers=headers)).status == 200
+
+
+@served
 async def test_idempotency_keys_apply_per_operation(api: Api) -> None:
     run = await api.run()
     one = await batch(api, acquire(run, "a", idempotencyKey="i"))

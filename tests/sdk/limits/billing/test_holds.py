@@ -62,8 +62,7 @@ def test_settlement_wins_over_a_later_release_even_if_cancelled(rs):
     until(rs, SETTLED)
 
 
-def test_concurrent_holds_share_a_request_and_those_that_must_wait_keep_their_order(rs, proxied):
-    proxy, client = proxied
+def test_concurrent_holds_share_a_request_and_those_that_must_wait_keep_their_order(rs):
     granted = []
 
     async def use(number, request):
@@ -74,7 +73,8 @@ def test_concurrent_holds_share_a_request_and_those_that_must_wait_keep_their_or
     async def use_all(requests):
         await asyncio.gather(*(use(number, request) for number, request in enumerate(requests)))
 
-    run_sync(use_all([hold(client, 600_000) for _ in range(4)]))
+    with Proxy(rs._space.session.config.endpoints[0]) as proxy, Runstate(endpoints=proxy.url) as client:
+        run_sync(use_all([hold(client, 600_000) for _ in range(4)]))
     assert (granted, sum(map(is_acquire, proxy.requests))) == ([0, 1, 2, 3], 3)
 
 
