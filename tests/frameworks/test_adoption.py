@@ -111,6 +111,12 @@ TURNS = {
 }
 
 
+def as_metered(body):
+    """Return a client's request as the meter sends it. LlamaIndex does not ask for the usage of a stream."""
+    is_chat_stream = body.get("stream") and "messages" in body
+    return {"stream_options": {"include_usage": True}, **body} if is_chat_stream else body
+
+
 def assert_offline_replays_show_the_requests(jobs, command, start_worker, provider, folder):
     sent = [each["body"] for each in provider.requests]
     files = [folder / f"{job.id}.json" for job in jobs]
@@ -119,7 +125,7 @@ def assert_offline_replays_show_the_requests(jobs, command, start_worker, provid
     assert replayer.wait(HANG_SECONDS) == 0, replayer.output()
     for exported, replayed in zip(exports, replayer.reports("replay"), strict=True):
         first, _cut_off, repeated = (body for body in sent if exported["input"] in str(body))
-        assert [each["body"] for each in replayed["requests"]] == [first, repeated]
+        assert [as_metered(each["body"]) for each in replayed["requests"]] == [first, repeated]
         assert (replayed["result"], replayed["missing"]) == (exported["job"]["outcome"], [])
     assert len(provider.requests) == len(sent)
     assert_quiet(replayer.output(), *EXPECTED_WARNINGS)
