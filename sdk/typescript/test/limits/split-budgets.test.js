@@ -25,7 +25,7 @@ async function startSplit(t) {
 
 describe('a budget with per, by or warnAt', () => {
   it('has the same request fields as in Python', () => {
-    const parse = (value) => parseBudget(undefined, JSON.parse(JSON.stringify(value).replace('_at', 'At')), 'it');
+    const parse = (value) => parseBudget(JSON.parse(JSON.stringify(value).replace('_at', 'At')), 'it');
     for (const [value, fields] of cases('budgets', 'declarations')) assert.deepEqual(parse(value), fields);
     for (const [value, fault] of cases('budgets', 'invalid')) {
       assert.throws(() => parse(value), { name: 'ConfigError', message: new RegExp(`^it: .*${fault}`) });
