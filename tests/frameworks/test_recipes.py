@@ -137,15 +137,12 @@ def spend_the_rest(budget):
 def test_every_block_of_the_pages_is_run() -> None:
     counts = {title: len(blocks) for title, blocks in BLOCKS.items()}
     clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3")  # in test_clients.py
-    # The first runs in test_tools.py. The second and the AI SDK run in tests/typescript/test_provider_examples.py.
-    others = ("Tenants", "Current prices in TypeScript")
+    prices = "Current prices in TypeScript"  # in tests/typescript/test_provider_examples.py, as is the AI SDK
     # Their Python blocks run in test_durable_recipes.py.
-    mcp = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK")
-    in_both_languages = ("A tool that writes to the context", "Sessions")
+    durable = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK", "Sessions")
     fallback = "Fall back to another provider"  # in test_fallbacks.py
-    whole = "Whole applications"  # in test_adoption.py
-    single = dict.fromkeys((*CALLS, *clients, *others, *mcp, whole, fallback), 1)
-    assert counts == single | dict.fromkeys((*in_both_languages, "AI SDK"), 2)
+    single = dict.fromkeys((*CALLS, *clients, prices, *durable, fallback, "AI SDK"), 1)
+    assert counts == single | {"A tool that writes to the context": 2}
 
 
 def test_every_file_of_a_recipe_is_in_the_guide_and_is_run() -> None:

@@ -15,7 +15,7 @@ PAST_FAULTS = {
     ),
     "cut_off_worker_keeps_retrying_a_step": (
         "agent(draft(), step(raise_(outage='listed'), attempts=8))",
-        "--mode threads --incident partition@17",
+        "--mode threads --incident partition@3",
     ),
     "retried_step_runs_a_branch_twice": (
         "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
@@ -77,8 +77,8 @@ PAST_FAULTS = {
         "--incident move@2",
     ),
     "raised_failure_stays_after_import": (
-        "agent(call(agent(raise_(outage='fatal'))))",
-        "--incident move@1",
+        "agent(draft(), call(agent(raise_(outage='fatal'))))",
+        "--incident move@11",
     ),
     "discarded_failure_breaks_an_imported_call": (
         "agent(draft(part='steady'), parallel(step(call(agent(raise_(outage='fatal'), streams=True), "

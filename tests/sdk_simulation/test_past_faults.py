@@ -27,7 +27,11 @@ def scenario_of(program, options):
 )
 def test_a_past_fault_is_gone(simulator, name, kind):
     require(kind)
-    assert simulator.run(replace(scenario_of(*PAST_FAULTS[name]), mode=kind)).problems == []
+    scenario = scenario_of(*PAST_FAULTS[name])
+    outcome = simulator.run(replace(scenario, mode=kind))
+    assert outcome.problems == []
+    if kind == scenario.mode:
+        assert all(number <= outcome.requests for number, _ in scenario.incidents), "an incident comes after the end"
 
 
 def test_the_page_on_chaos_testing_lists_every_past_fault():
