@@ -118,7 +118,7 @@ class Bar:
         if is_wanted and type(sys.stderr).__module__.startswith("ipykernel"):
             self._output = sys.modules["IPython.display"].display({"text/plain": ""}, raw=True, display_id=True)
         elif is_wanted and sys.stderr is not None and sys.stderr.isatty():
-            from tqdm import tqdm
+            from tqdm import tqdm  # type: ignore[import-untyped]
 
             self._lines = [
                 tqdm(total=progress.total, bar_format=self._format, dynamic_ncols=True),
@@ -131,7 +131,7 @@ class Bar:
         done = min(progress.done, progress.total or 0)
         waits = printable("; ".join(progress.waits))
         if self._output is not None:
-            from tqdm import tqdm
+            from tqdm import tqdm  # type: ignore[import-untyped]
 
             line = tqdm.format_meter(done, progress.total, 0, prefix=summary, bar_format=self._format)
             self._output.update({"text/plain": f"{line}\n{waits}"}, raw=True)
