@@ -131,7 +131,7 @@ class Bar:
         done = min(progress.done, progress.total or 0)
         waits = printable("; ".join(progress.waits))
         if self._output is not None:
-            from tqdm import tqdm  # type: ignore[import-untyped]
+            from tqdm import tqdm
 
             line = tqdm.format_meter(done, progress.total, 0, prefix=summary, bar_format=self._format)
             self._output.update({"text/plain": f"{line}\n{waits}"}, raw=True)
