@@ -42,6 +42,12 @@ def test_activity_says_what_a_job_waits_for(jobs):
     assert activity(jobs) == IDLE | {"waits": ["1 job waits for a worker to serve the queue 'agents'"]}
 
 
+def test_activity_ignores_plain_messages(jobs):
+    jobs.do("messages.send", mailbox_id=jobs.queue, scope_id=jobs.run, payload=1)
+    jobs.settle(NO_WORKER_MS)
+    assert activity(jobs) == IDLE
+
+
 def test_activity_lists_a_sub_agent_that_a_budget_has_refused_until_it_is_ready_again(jobs):
     lead = jobs.start("lead")
     member = jobs.start("member", parent_id=lead)

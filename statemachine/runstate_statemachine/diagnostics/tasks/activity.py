@@ -72,7 +72,8 @@ class Activity(Response, frozen=True):
 @query("scopes.activity", "GET /scopes/{scopeId}/activity", errors=(NOT_FOUND,))
 def get(view: View, request: OneRun) -> Activity:
     """Summarize up to 1,000 unfinished tasks of a run and their sub-agents, starting with the running ones."""
-    tasks = {task.id: task for task in islice(_unfinished(view, runs.find(view, request.scope_id).id), EXAMINED_MAX)}
+    examined = islice(_unfinished(view, runs.find(view, request.scope_id).id), EXAMINED_MAX)
+    tasks = {message.id: message for message in examined if message.task}
     reader = WaitReader(view)
     awaited = Counter[str]()
     refusals: dict[str, Refusal] = {}
@@ -100,9 +101,9 @@ def get(view: View, request: OneRun) -> Activity:
 def _unfinished(view: View, run_id: str) -> Iterator[Message]:
     rows = view.rows(MESSAGES)
     own = chain(rows.ordered(HELD_IN_RUN, run_id), rows.ordered(PENDING_IN_RUN, run_id))
-    for task in own:
-        yield task
-        yield from progress.descendants(view, task)
+    for message in own:
+        yield message
+        yield from progress.descendants(view, message)
 
 
 def _is_unserved(view: View, queue: Queue, task: Message) -> bool:
@@ -140,7 +141,7 @@ def _awaited(view: View, reader: WaitReader, task: Message, state: str) -> str |
         if any(wait.question_id for wait in waits.messages):
             return "the answer to a question"
         return "a message" if waits.messages else "other jobs"
-    if state != READY or not task.task:
+    if state != READY:
         return None
     if queue.paused:
         return f"the paused queue {queue.name!r}"
