@@ -45,7 +45,9 @@ export function follow(job, options) {
     for await (const piece of job.stream(options)) pieces.push(piece);
     return pieces;
   };
-  return { pieces, ended: read(), shows: (text) => eventually(() => pageOf(pieces).includes(text)) };
+  const ended = read();
+  ended.catch(() => {}); // a test that does not await it can close the client first
+  return { pieces, ended, shows: (text) => eventually(() => pageOf(pieces).includes(text)) };
 }
 
 export const readAll = (job, options) => follow(job, options).ended;
