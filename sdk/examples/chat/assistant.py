@@ -37,7 +37,7 @@ TOOLS: list[Any] = [{"type": "function", "function": {"name": name}} for name in
 
 
 # A provider refuses a bad request every time. Such a turn fails at once, so that later messages do not wait for it.
-@runstate.agent("turns", stream={"tools": True}, non_retryable=BadRequestError)
+@runstate.agent("turns", stream={"tools": list(FUNCTIONS)}, non_retryable=BadRequestError)
 def answer(message: dict[str, Any]) -> str:
     earlier = load(message["chat"], message["number"])
     messages: list[Any] = [*earlier, {"role": "user", "content": message["text"]}]

@@ -101,7 +101,7 @@ async def review(draft: str) -> str:
             return ""
 
 
-@runstate.agent("research", stream={"tools": True})
+@runstate.agent("research", stream={"tools": ["study"]})
 async def research(message: ChatMessage) -> str:
     """Answer a message, and each follow-up that arrives meanwhile."""
     while True:

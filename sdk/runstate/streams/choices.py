@@ -21,8 +21,7 @@ class StreamContent(TypedDict, total=False):
         text: Whether it has the text of streamed model calls, and a response that becomes the job's result. Defaults
             to `True`.
         reasoning: Whether it has the reasoning of streamed model calls. Defaults to `False`.
-        tools: The names of the tools whose calls and results it has, or `True` for all tools of streamed model calls.
-            Defaults to `False`.
+        tools: The names of the tools whose calls and results it has, or `True` for all. Defaults to `False`.
     """
 
     text: bool
@@ -41,8 +40,8 @@ class Choice:
     def shows_tool(self, name: str) -> bool:
         return self.tools if isinstance(self.tools, bool) else name in self.tools
 
-    def only_named_tools(self) -> Choice:
-        return Choice(text=False, tools=self.tools is not True and self.tools)
+    def only_tools(self) -> Choice:
+        return Choice(text=False, tools=self.tools)
 
     def find_misspelling(self, offered: Collection[str]) -> NonRetryableError | None:
         """Return the error for a name that misspells a tool of a request. Any other name may be another request's."""

@@ -58,7 +58,8 @@ def test_formats(case):
     assert parts_after({"text": False}, *given) == []
     named_tools = [part[:2] for part in case["parts"] if part[0] in ("tool", "tool-result")]
     assert [part[:2] for part in parts_after(CHOSEN, *given, asks_for_stream=False)] == named_tools
-    assert parts_after(EVERYTHING, *given, asks_for_stream=False) == []
+    all_tools = [part[:2] for part in parts_after(EVERYTHING, *given) if part[0] in ("tool", "tool-result")]
+    assert [part[:2] for part in parts_after(EVERYTHING, *given, asks_for_stream=False)] == all_tools
 
 
 def test_large_arguments_and_results_are_shortened_and_marked():
@@ -321,7 +322,7 @@ def test_guardrail_that_asks_for_no_stream_stays_out(client, name, blocking):
         return "How can I help?"
 
     chat = Support(client, name, blocking)
-    job = chat.run(program, stream=EVERYTHING)
+    job = chat.run(program, stream=CHOSEN)
     assert shown(job) == ["How can I help?"]
     assert "PRIVATE" not in all_bytes(job)
 

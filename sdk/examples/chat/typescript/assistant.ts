@@ -49,6 +49,6 @@ async function turn(message: Message): Promise<string> {
 
 // A provider refuses a bad request every time. Such a turn fails at once, so that later messages do not wait for it.
 export const answer = runstate.agent('turns', turn, {
-  stream: { tools: true },
+  stream: { tools: Object.keys(functions) },
   nonRetryable: [OpenAI.BadRequestError],
 });

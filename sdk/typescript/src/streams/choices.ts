@@ -14,7 +14,7 @@ export interface StreamContent {
   text?: boolean | undefined;
   /** Whether it has the reasoning of streamed model calls. Defaults to false. */
   reasoning?: boolean | undefined;
-  /** The names of the tools whose calls and results it has, or `true` for all tools of streamed calls. Defaults to false. */
+  /** The names of the tools whose calls and results it has, or `true` for all. Defaults to false. */
   tools?: boolean | readonly string[] | undefined;
 }
 
@@ -48,8 +48,8 @@ export function showsTool({ tools }: Choice, name: string): boolean {
   return typeof tools === 'boolean' ? tools : tools.has(name);
 }
 
-export function onlyNamedTools({ tools }: Choice): Choice {
-  return { text: false, reasoning: false, tools: tools !== true && tools };
+export function onlyTools({ tools }: Choice): Choice {
+  return { text: false, reasoning: false, tools };
 }
 
 /** Returns the error for a name that misspells a tool of a request. Any other name may be another request's. */

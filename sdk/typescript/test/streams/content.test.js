@@ -39,7 +39,10 @@ for (const each of cases('stream_content', 'calls')) {
       partsAfter(CHOSEN, each, false).map((part) => part.slice(0, 2)),
       each.parts.filter(([kind]) => kind.startsWith('tool')).map((part) => part.slice(0, 2)),
     );
-    assert.deepEqual(partsAfter(EVERYTHING, each, false), []);
+    assert.deepEqual(
+      partsAfter(EVERYTHING, each, false).map((part) => part.slice(0, 2)),
+      partsAfter(EVERYTHING, each).flatMap((part) => (part[0].startsWith('tool') ? [part.slice(0, 2)] : [])),
+    );
   });
 }
 
@@ -228,7 +231,7 @@ test('leaves out a guardrail that asks for no stream', async (s) => {
     await reply({ content: 'How can I help?' });
     return 'How can I help?';
   };
-  assert.deepEqual(pageOf(await runAgent(s, handler, { stream: EVERYTHING })), ['How can I help?']);
+  assert.deepEqual(pageOf(await runAgent(s, handler, { stream: CHOSEN })), ['How can I help?']);
   assert.doesNotMatch(await allBytes(s.job), /PRIVATE/);
 });
 

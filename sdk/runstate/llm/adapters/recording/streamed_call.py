@@ -30,7 +30,7 @@ class StreamedCall:
         self._parts = stream.new_call(routine.name, routine.number)
         self._reasoning: Part | None = None  # until text follows it
         self._has_reasoning = False
-        self._choice = stream.choice if asks_for_stream or stream.shows_every_call else stream.choice.only_named_tools()
+        self._choice = stream.choice if asks_for_stream or stream.shows_every_call else stream.choice.only_tools()
         self.summary = Summary(api, self._parts.add("model") if self._choice.text else None)
         self.on_event: Callable[[Json], None] = self._add if self._choice.reasoning else self.summary.add
 

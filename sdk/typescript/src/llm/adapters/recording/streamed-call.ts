@@ -1,7 +1,7 @@
 /** Puts what a program has chosen of one live model call into its job's stream. */
 
 import type { Routine } from '../../../durable/state/routines.js';
-import { type Choice, onlyNamedTools, showsTool } from '../../../streams/choices.js';
+import { type Choice, onlyTools, showsTool } from '../../../streams/choices.js';
 import { hashText, type JobStream } from '../../../streams/job-streams.js';
 import { type CallParts, type Part, showResults } from '../../../streams/parts.js';
 import type { Json } from '../../formats/fields.js';
@@ -26,7 +26,7 @@ export class StreamedCall {
 
   constructor({ name, number }: Routine, stream: JobStream, api: Api, asksForStream: boolean) {
     this.#stream = stream;
-    this.#choice = asksForStream || stream.showsEveryCall ? stream.choice : onlyNamedTools(stream.choice);
+    this.#choice = asksForStream || stream.showsEveryCall ? stream.choice : onlyTools(stream.choice);
     this.#api = api;
     this.#parts = stream.newCall(name, number);
     this.summary = new Summary(api, this.#choice.text ? this.#parts.add('model') : undefined);
