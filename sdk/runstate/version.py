@@ -3,4 +3,4 @@
 This is its only definition. Builds read it from here, and `make generate` copies it to the files that need it.
 """
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
