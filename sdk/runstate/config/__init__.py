@@ -146,6 +146,8 @@ class Config:
         leftovers: Whether workers take only declined jobs.
     """
 
+    _identified_by = ()
+
     api_key: str = field(repr=False)
     space_id: str
     endpoints: tuple[str, ...]

@@ -76,6 +76,8 @@ class BarrierHandle:
         id: The barrier's ID.
     """
 
+    _identified_by = ("id",)
+
     def __init__(self, space: Space, barrier_id: str) -> None:
         self._space = space
         self.id = barrier_id

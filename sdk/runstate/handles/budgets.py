@@ -427,6 +427,8 @@ def _check_split(budget: Resource, key: str | None = None) -> None:
 class BudgetRef:
     """A handle for using a budget from one run. Returned by `run.budget(name)`."""
 
+    _identified_by = ("scope_id", "name")
+
     def __init__(self, space: Space, scope_id: str, name: str) -> None:
         self._space = space
         self.scope_id = scope_id
@@ -509,6 +511,8 @@ class BudgetReservation:
         reserved_minor: The amount that is still reserved, in minor units.
         state: `ACTIVE`, `SETTLED`, `VOIDED`, or `RELEASED` if it expired.
     """
+
+    _identified_by = ("id",)
 
     def __init__(self, space: Space, budget: Mapping[str, Any], response: Mapping[str, Any]) -> None:
         self._space = space.pin()

@@ -62,6 +62,8 @@ class ClaimRef:
     As an async context manager, it acquires the claim without waiting and releases it at the end of the block.
     """
 
+    _identified_by = ("scope_id", "key")
+
     def __init__(self, space: Space, scope_id: str, key: str) -> None:
         self._space = space
         self._entered = ContextStack[ClaimLease]()

@@ -59,6 +59,8 @@ class DeliveryView(LeaseState):
         resources: The resources of an admitted task. The lists are empty for a delivery from `receive`.
     """
 
+    _identified_by = ("id",)
+
     def __init__(self, received: LeasedMessage) -> None:
         super().__init__(received.lease)
         message = received.message

@@ -146,6 +146,8 @@ class GroupHandle:
         id: The group's ID. Pass it to `run.groups.by_id` to get the handle again after a restart.
     """
 
+    _identified_by = ("id",)
+
     def __init__(self, space: Space, group_id: str) -> None:
         self._space = space
         self.id = group_id

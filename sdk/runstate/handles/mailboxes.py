@@ -66,6 +66,8 @@ class MailboxRef:
     Its methods raise `NotFoundError` if the queue does not exist. Create it with `MailboxesAPI.ensure`.
     """
 
+    _identified_by = ("scope_id", "_name", "_id")
+
     def __init__(self, space: Space, scope_id: str, name: str | None = None, mailbox_id: str | None = None) -> None:
         """Pass either `name` or `mailbox_id`."""
         self._space = space

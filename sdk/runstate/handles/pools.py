@@ -112,6 +112,8 @@ class PoolRef:
     As an async context manager, it waits for one slot and releases it at the end of the block.
     """
 
+    _identified_by = ("scope_id", "_pool")
+
     def __init__(self, space: Space, scope_id: str, pool: ResourceRef) -> None:
         self._space = space
         self._pool = pool

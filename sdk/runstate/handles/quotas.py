@@ -151,6 +151,8 @@ async def _update(space: Space, name: str, units: int | None, seconds: int | Non
 class AllowanceRef:
     """A handle for using a quota from one run. Returned by `run.quota(name)`."""
 
+    _identified_by = ("scope_id", "_quota")
+
     def __init__(self, space: Space, scope_id: str, quota: ResourceRef) -> None:
         self._space = space
         self._quota = quota

@@ -125,6 +125,8 @@ class ScopeHandle:
         groups: The run's task groups (`GroupsAPI`).
     """
 
+    _identified_by = ("id",)
+
     def __init__(self, space: Space, scope_id: str) -> None:
         self._space = space
         self.id = scope_id

@@ -146,6 +146,8 @@ class TaskTicket:
         id: The task's ID.
     """
 
+    _identified_by = ("id",)
+
     def __init__(self, space: Space, task_id: str) -> None:
         self._space = space
         self.id = task_id

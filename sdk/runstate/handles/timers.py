@@ -140,6 +140,8 @@ class TimerHandle:
         fire_at: The scheduled time as returned by `TimersAPI.create`, or `None` for a handle from `TimersAPI.get`.
     """
 
+    _identified_by = ("id",)
+
     def __init__(self, space: Space, timer_id: str, fire_at: datetime | None = None) -> None:
         self._space = space
         self.id = timer_id

@@ -127,6 +127,8 @@ class Queue(Generic[I, R]):
         hook: The queue of its `on_failure` hook, or `None`. Its `failed` and `retry_failed` cover the hook's jobs.
     """
 
+    _identified_by = ("name",)
+
     def __init__(self, run: Run, name: str, settings: Settings, handler: Callable[[I], Any] | None = None) -> None:
         """Raise ConfigError if the name or the handler's signature is invalid."""
         self.name = check_name(name, "queue")

@@ -44,28 +44,6 @@ _PRIMITIVES = frozenset((str, int, float, bool, type(None)))
 _SCALARS = (*SCALARS, bytearray, time, timedelta)
 _FUNCTIONS = (FunctionType, MethodType, partial)
 
-# The attributes that tell the SDK's objects apart, by class. The others can change when the same work runs again.
-_IDENTITIES = {
-    "AllowanceRef": ("scope_id", "_quota"),
-    "BarrierHandle": ("id",),
-    "Blocking": ("_handle",),
-    "BudgetRef": ("scope_id", "name"),
-    "BudgetReservation": ("id",),
-    "ClaimRef": ("scope_id", "key"),
-    "Config": (),
-    "DeliveryView": ("id",),
-    "GroupHandle": ("id",),
-    "Job": ("_first_id",),
-    "MailboxRef": ("scope_id", "_name", "_id"),
-    "PoolRef": ("scope_id", "_pool"),
-    "Queue": ("name",),
-    "Row": ("input", "job"),
-    "RunContext": (),
-    "ScopeHandle": ("id",),
-    "TaskTicket": ("id",),
-    "TimerHandle": ("id",),
-}
-
 
 class Fingerprint(NamedTuple):
     """Digests of a call. They are stored, so a change to how `call`, `function` or `imports` is computed repeats work.
@@ -302,7 +280,11 @@ class DataReader:
 
 
 class _CaptureReader(DataReader):
-    """Also reads functions and classes, and the attributes of the objects that a function holds directly."""
+    """Also reads functions and classes, and the attributes of the objects that a function holds directly.
+
+    Of the SDK's own objects, it reads only the attributes that their class lists in `_identified_by`, because the
+    others can change when the same work runs again. The order of that list is part of the stored digest.
+    """
 
     def digest_captured(self, function: Any) -> str:
         inner, _, _ = unwrap(function)
@@ -329,9 +311,8 @@ class _CaptureReader(DataReader):
             inner, _, _ = unwrap(value)
             name = full_name(inner if hasattr(inner, "__qualname__") else type(inner))
             return _combine("function", [name, self.digest_captured(value)])
-        for kind in filter(_is_of_sdk, type(value).__mro__):
-            if (names := _IDENTITIES.get(kind.__name__)) is not None:
-                return self._digest_fields("handle", enumerate(getattr(value, name) for name in names))
+        if (names := getattr(type(value), "_identified_by", None)) is not None:
+            return self._digest_fields("handle", enumerate(getattr(value, name) for name in names))
         return super()._digest_object(value)
 
 

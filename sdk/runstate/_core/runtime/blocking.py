@@ -24,6 +24,8 @@ _BLOCKING = ContextVar("runstate_blocking", default=False)
 class Blocking[H]:
     """The base of a blocking handle. It has the instance attributes of its async handle, which subclasses annotate."""
 
+    _identified_by = ("_handle",)
+
     def __init__(self, handle: H) -> None:
         self._handle = handle
 

@@ -45,6 +45,8 @@ class RunContext:
             job keeps it when it is retried.
     """
 
+    _identified_by = ()
+
     run: RunInfo
     signal: Signal
     attempt: int = 1

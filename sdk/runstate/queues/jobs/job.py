@@ -94,6 +94,8 @@ class Job(Generic[R]):
         id: The ID of the job's task. It changes when the handle finds that the job was retried.
     """
 
+    _identified_by = ("_first_id",)
+
     def __init__(
         self,
         space: Space,

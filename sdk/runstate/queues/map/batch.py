@@ -58,6 +58,8 @@ class Row[I, R]:
         reused: Whether the job had ended before this row was sent.
     """
 
+    _identified_by = ("input", "job")
+
     index: int
     input: I
     result: R | None = None
