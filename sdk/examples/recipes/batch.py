@@ -8,6 +8,7 @@ import runstate
 rs = runstate.Runstate()
 rs.setup(budgets={"batches": {"limit": "100"}})
 budget = rs.scopes.join("batches").budget("batches")
+meter = runstate.llm.Meter("openai", budgets={"batches": {}})  # the one that meters the provider's client
 states = iter(["in_progress", "completed"])  # stands for the provider
 
 
@@ -18,7 +19,9 @@ def reserve(amount: str) -> str:
 
 @runstate.step
 def submit(file: str) -> str:
-    return "batch_17"  # pass runstate.context().key to the provider, so that a repeated step finds its batch
+    # The meter refuses a batch outside such a block. This one charges nothing, because the reservation covers the cost.
+    with meter.call("gpt-4o-mini", input_tokens=0, max_output_tokens=0):
+        return "batch_17"  # pass runstate.context().key to the provider, so that a repeated step finds its batch
 
 
 @runstate.step

@@ -43,11 +43,11 @@ _FREE = re.compile(
     r"|/(files|uploads|conversations|assistants|vector_stores)"
     r"(?!.*/(completions|responses|compact|embeddings|interactions|v1/messages)/?$|.*/models?/)(/|$)"
 )
-# The meter does not understand these model APIs. Those of Vercel's gateway, images and audio have paths that no other
-# service has, unlike those of Ollama and Cohere.
+# The meter does not understand these model APIs. Those of Vercel's gateway, images, audio and Bedrock's batches have
+# paths that no other service has, unlike those of Ollama and Cohere.
 _UNMISTAKABLY_FOREIGN = re.compile(
     r"/(ai/(language|embedding|image|video|reranking)-model|v1/images/(generations|edits)"
-    r"|v1/audio/(speech|transcriptions|translations))/?$"
+    r"|v1/audio/(speech|transcriptions|translations)|model-invocation-job)/?$"
 )
 _FOREIGN = re.compile(r"/(api/(chat|generate|embed)|v[12]/(chat|generate|embed|rerank))/?$")
 _UNMISTAKABLE = re.compile(r"/(chat/completions|v1/(responses|embeddings))/?$")
@@ -61,16 +61,21 @@ _FOREIGN_INPUT_FIELDS = (*_INPUT_FIELDS, "message", "texts", "query")
 _TIER_HEADERS = ("x-vertex-ai-llm-shared-request-type", "x-amzn-bedrock-service-tier")
 
 # These requests are known to cost money, among those that the meter does not understand. A meter with a budget refuses
-# them, and only warns of other unknown requests. Batches are not among them, because a program reserves their cost
-# itself. Neither is Ollama's API, which is usually local. `sdk/fixtures/llm_paid.json` specifies them for both SDKs.
+# them, and only warns of other unknown requests. Ollama's API is not among them, because it is usually local.
+# `sdk/fixtures/llm_paid.json` specifies them for both SDKs.
+_BATCH = re.compile(
+    r"(/(batches(/[^/]+/requests)?|batch/jobs|batch(Prediction|Inference)Jobs|model-invocation-job)"
+    r"|:(batchGenerateContent|asyncBatchEmbedContent))/?$"
+)
 _PAID = re.compile(
     r"/(images/(generations|edits|variations)|audio/(speech|transcriptions|translations)"
     r"|videos(/(generations|edits|extensions|[^/]+/remix))?|ocr|rerank|fine_tuning/jobs"
     r"|threads(/[^/]+)?/runs|submit_tool_outputs|realtime/calls|live/sessions|(agents|v1)/sessions/[^/]+/events"
     r"|ai/[a-z]+-model|v[12]/(chat|generate|embed)|model/.+/invoke(-with-[a-z-]+)?|async-invoke)/?$"
     r"|:(predict|predictLongRunning|rawPredict|streamRawPredict)$|mistral.*/conversations(/|$)"
+    rf"|{_BATCH.pattern}"
 )
-_PAID_HOST = re.compile(r"ai-gateway\.vercel\.sh|api\.cohere\.(com|ai)")
+_PAID_HOST = re.compile(r"ai-gateway\.vercel\.sh|api\.cohere\.(com|ai)|bedrock\.[\w-]+\.amazonaws\.com")
 _MODEL_SOCKET = re.compile(r"/v1/(responses|realtime)/?$|BidiGenerate")
 
 
@@ -135,6 +140,16 @@ def paid_endpoint(host: str, path: str) -> str | None:
 def is_paid_post(host: str, path: str) -> bool:
     """Return whether a POST to a provider is known to cost money."""
     return _PAID.search(host + path) is not None and paid_endpoint(host, path) is not None
+
+
+def how_to_charge(path: str) -> str:
+    """Return the remedy for a POST that the meter cannot charge, as a sentence without its full stop."""
+    if _BATCH.search(path):  # its cost is known only long after the block has ended
+        return (
+            "Reserve the batch's cost with scope.budget(name).reserve(...), and submit it inside "
+            "meter.call(model, input_tokens=0, max_output_tokens=0)"
+        )
+    return "Wrap each call in meter.call(...)"
 
 
 def is_paid_host(host: str) -> bool:

@@ -1,4 +1,4 @@
-"""Run the programs of `sdk/examples/recipes` that need no other package."""
+"""Run the programs of `sdk/examples/recipes` that need no framework."""
 
 import pytest
 

@@ -97,13 +97,28 @@ def test_an_endpoint_counts_an_image_as_a_call_and_raises_the_refusal_of_a_video
             agent.post(url + "/v1/videos")
 
 
-def test_free_requests_and_a_batch_pass_a_budget(meter, caplog):
+def test_free_requests_pass_a_budget(meter, caplog):
     meter.instrument("https://a.test")
     for path in ("messages/count_tokens", "moderations", "files", "vector_stores", "vector_stores/vs_1/file_batches"):
         post(f"https://a.test/v1/{path}")
     assert not caplog.messages
-    post("https://a.test/v1/batches")
-    assert ["POST /v1/batches is not metered" in message for message in caplog.messages] == [True]
+
+
+def test_a_batch_is_refused_unless_it_is_in_a_block_which_needs_no_money_beside_its_reservation(cluster, caplog):
+    sent = []
+    cluster.rs.setup(budgets={"llm": {"limit": "5"}})
+    meter = cluster.meter(provider="openai")
+    client = client_of(meter, lambda request: sent.append(request.url.path) or httpx2.Response(200))
+    reservation = cluster.scope.budget("llm").reserve(amount="5")
+    with meter.call("gpt-4o", input_tokens=0, max_output_tokens=0):
+        client.post("/v1/batches")
+    client.get("/v1/batches")
+    client.post("/v1/batches/17/cancel")
+    reservation.settle(amount="1.25", usage_key="batch", final=True)
+    assert (cluster.money(), caplog.messages) == ((Decimal("1.25"), 0), [])
+    with pytest.raises(ConfigError, match=f"{REFUSED}.*POST /v1/batches.*reserve.*meter.call"):
+        client.post("/v1/batches")
+    assert sent == ["/v1/batches", "/v1/batches", "/v1/batches/17/cancel"]
 
 
 @pytest.mark.parametrize(
@@ -121,6 +136,8 @@ def test_another_server_is_refused_only_if_it_is_known_to_bill(meter):
     post("http://ollama.test/api/chat")
     with pytest.raises(ConfigError, match=REFUSED):
         post("https://ai-gateway.vercel.sh/v3/ai/language-model")
+    with pytest.raises(ConfigError, match=f"{REFUSED}.*Reserve the batch's cost"):
+        post("https://bedrock.us-east-1.amazonaws.com/model-invocation-job")
 
 
 def test_a_refusal_fails_a_plain_job_at_once_although_a_client_wraps_it(cluster, meter):

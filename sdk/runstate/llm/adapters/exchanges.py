@@ -218,14 +218,12 @@ class Metering:
         if api is None and not is_in_block() and (endpoint := requests.paid_endpoint(host, path)):
             IDLE_METERS.clear()
             is_paid = requests.is_paid_post(host, path)
+            remedy = requests.how_to_charge(path)
             if self.refuse_unmetered and not self.strict:
-                raise self.refusal(f"POST {endpoint} is not metered", "Wrap it in meter.call(...)")
+                raise self.refusal(f"POST {endpoint} is not metered", remedy)
             if self._refuses(is_paid=is_paid):
-                cause = f"the meter cannot tell the cost of POST {endpoint}"
-                self.report_missed(host, cause, "Wrap them in meter.call(...)", is_paid=is_paid)
-            message = (
-                f"POST {endpoint} is not metered, so its usage is not limited or charged; wrap it in meter.call(...)"
-            )
+                self.report_missed(host, f"the meter cannot tell the cost of POST {endpoint}", remedy, is_paid=is_paid)
+            message = f"POST {endpoint} is not metered, so its usage is not limited or charged. {remedy}."
             self.account.warn_once(endpoint, message)
         return api
 

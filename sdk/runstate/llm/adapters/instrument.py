@@ -199,7 +199,7 @@ def _observe_other_library(server: Server, path: str, library: str, remedy: str)
         if is_provider and requests.is_model_path(path):
             _report(found, server, cause, remedy, is_covered=True)
         elif is_provider and requests.is_paid_post(server[0], path):
-            _report(found, server, cause, "Wrap them in meter.call(...)", is_covered=True)
+            _report(found, server, cause, requests.how_to_charge(path), is_covered=True)
         else:
             _report_if_model_call(found or _expecting(server), server, path, None, cause, remedy)
 
@@ -236,7 +236,7 @@ def _report_if_model_call(
         return
     if requests.is_foreign_call(path, content):
         cause = f"the meter does not understand POST {path}"
-        _report(metering, server, cause, "Wrap them in meter.call(...), or use an API that the meter supports")
+        _report(metering, server, cause, f"{requests.how_to_charge(path)}, or use an API that the meter supports")
     elif requests.is_model_call(path, None) or requests.is_model_call(path, content):
         _report(metering, server, cause, remedy)
 

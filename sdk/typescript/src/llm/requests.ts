@@ -35,10 +35,10 @@ const FREE = [
   // A deployment or a gateway's prefix can have one of these names.
   /\/(files|uploads|conversations|assistants|vector_stores)(?!.*\/(completions|responses|compact|embeddings|interactions|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
 ];
-// The meter does not understand these model APIs. Those of Vercel's gateway, images and audio have paths that no other
-// service has, unlike those of Ollama and Cohere.
+// The meter does not understand these model APIs. Those of Vercel's gateway, images, audio and Bedrock's batches have
+// paths that no other service has, unlike those of Ollama and Cohere.
 const UNMISTAKABLY_FOREIGN =
-  /\/(ai\/(language|embedding|image|video|reranking)-model|v1\/images\/(generations|edits)|v1\/audio\/(speech|transcriptions|translations))\/?$/;
+  /\/(ai\/(language|embedding|image|video|reranking)-model|v1\/images\/(generations|edits)|v1\/audio\/(speech|transcriptions|translations)|model-invocation-job)\/?$/;
 const FOREIGN = /\/(api\/(chat|generate|embed)|v[12]\/(chat|generate|embed|rerank))\/?$/;
 const UNMISTAKABLE = /\/(chat\/completions|v1\/(responses|embeddings))\/?$/;
 const MISTRAL_CONVERSATION = /mistral.*\/conversations(\/|$)/; // which runs a model, unlike OpenAI's
@@ -50,16 +50,19 @@ const FOREIGN_INPUT_FIELDS = [...INPUT_FIELDS, 'message', 'texts', 'query'];
 const TIER_HEADERS = ['x-vertex-ai-llm-shared-request-type', 'x-amzn-bedrock-service-tier'];
 
 // These requests are known to cost money, among those that the meter does not understand. A meter with a budget refuses
-// them, and only warns of other unknown requests. Batches are not among them, because a program reserves their cost
-// itself. Neither is Ollama's API, which is usually local. `sdk/fixtures/llm_paid.json` specifies them for both SDKs.
+// them, and only warns of other unknown requests. Ollama's API is not among them, because it is usually local.
+// `sdk/fixtures/llm_paid.json` specifies them for both SDKs.
+const BATCH =
+  /(\/(batches(\/[^/]+\/requests)?|batch\/jobs|batch(Prediction|Inference)Jobs|model-invocation-job)|:(batchGenerateContent|asyncBatchEmbedContent))\/?$/;
 const PAID = [
+  BATCH,
   /\/(images\/(generations|edits|variations)|audio\/(speech|transcriptions|translations))\/?$/,
   /\/(videos(\/(generations|edits|extensions|[^/]+\/remix))?|ocr|rerank|fine_tuning\/jobs)\/?$/,
   /\/(threads(\/[^/]+)?\/runs|submit_tool_outputs|realtime\/calls|live\/sessions|(agents|v1)\/sessions\/[^/]+\/events)\/?$/,
   /\/(ai\/[a-z]+-model|v[12]\/(chat|generate|embed)|model\/.+\/invoke(-with-[a-z-]+)?|async-invoke)\/?$/,
   /:(predict|predictLongRunning|rawPredict|streamRawPredict)$|mistral.*\/conversations(\/|$)/,
 ];
-const PAID_HOST = /^(ai-gateway\.vercel\.sh|api\.cohere\.(com|ai))$/;
+const PAID_HOST = /^(ai-gateway\.vercel\.sh|api\.cohere\.(com|ai)|bedrock\.[\w-]+\.amazonaws\.com)$/;
 const MODEL_SOCKET = /\/v1\/(responses|realtime)\/?$|BidiGenerate/;
 
 /**
@@ -128,6 +131,16 @@ export function paidEndpoint(host: string, path: string): string | undefined {
 /** Returns whether a POST to a provider is known to cost money. */
 export function isPaidPost(host: string, path: string): boolean {
   return PAID.some((pattern) => pattern.test(host + path)) && paidEndpoint(host, path) !== undefined;
+}
+
+/** Returns the remedy for a POST that the meter cannot charge, as a sentence without its full stop. */
+export function howToCharge(path: string): string {
+  // The cost of a batch is known only long after `meter.call` has ended.
+  if (!BATCH.test(path)) return 'Wrap each call in meter.call';
+  return (
+    "Reserve the batch's cost with scope.budget(name).reserve, and submit it inside " +
+    'meter.call(model, submit, { inputTokens: 0, maxOutputTokens: 0 })'
+  );
 }
 
 /** Returns whether a server that `instrument` does not cover is known to bill its model calls. */

@@ -84,11 +84,11 @@ describe('meter.fetch', { concurrency: true }, () => {
     const body = JSON.stringify(REQUEST);
     assert.equal((await (await meter.fetch(new Request(URL, { method: 'POST', body }))).json()).echo, body);
     await meter.fetch(URL);
-    for (const path of ['batches', 'batches', 'messages/count_tokens']) {
+    for (const path of ['evals', 'evals', 'messages/count_tokens']) {
       await meter.fetch(`http://provider.test/v1/${path}`, { method: 'POST', body });
     }
     assert.deepEqual([provider.calls, (await balance()).spent, server.warnings.length], [5, COST, 1]);
-    assert.match(server.warnings[0], /POST \/v1\/batches is not metered/);
+    assert.match(server.warnings[0], /POST \/v1\/evals is not metered/);
   });
 
   it('turns a 429 into a cooldown, also without a quota', async (t) => {

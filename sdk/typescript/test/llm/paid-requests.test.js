@@ -96,12 +96,27 @@ describe('a paid request', { concurrency: true }, () => {
     await assert.rejects(post('/v1/videos'), /are refused/);
   });
 
-  it('is none that is free, and no batch', async (t) => {
+  it('is none that is free', async (t) => {
     const { meter, sent, server } = await start(t);
     const { fetch } = meter();
-    for (const path of ['moderations', 'files', 'vector_stores', 'vector_stores/vs_1/file_batches', 'batches']) {
+    for (const path of ['moderations', 'files', 'vector_stores', 'vector_stores/vs_1/file_batches']) {
       await fetch(...argumentsOf({ path: `/v1/${path}` }));
     }
-    assert.deepEqual([sent.length, server.warnings.length], [5, 1]);
+    assert.deepEqual([sent.length, server.warnings.length], [4, 0]);
+  });
+
+  it('for a batch is refused outside meter.call, which needs no money beside its reservation', async (t) => {
+    const { meter, sent, server, rs, balance } = await start(t);
+    await rs.setup({ budgets: { llm: { limit: 5 } } });
+    const capped = meter();
+    const submit = () => capped.fetch(...argumentsOf({ path: '/v1/batches' }));
+    const reservation = await (await rs.scopes.create()).budget('llm').reserve({ amount: 5 });
+    await capped.call('gpt-4o', submit, { inputTokens: 0, maxOutputTokens: 0 });
+    await capped.fetch('http://provider.test/v1/batches');
+    await capped.fetch(...argumentsOf({ path: '/v1/batches/17/cancel' }));
+    await reservation.settle({ amount: '1.25', usageKey: 'batch', final: true });
+    assert.deepEqual([await balance(), server.warnings], [{ spent: 1.25, reserved: 0 }, []]);
+    assert.match(refusalOf(await submit()).message, /are refused.*POST \/v1\/batches.*reserve.*meter.call/);
+    assert.equal(sent.length, 3);
   });
 });

@@ -30,6 +30,7 @@ import {
   apiOf,
   deploymentOf,
   effectOf,
+  howToCharge,
   isPaidPost,
   isSigned,
   lacksStreamUsage,
@@ -312,12 +313,13 @@ class Exchange {
     idleMeters.clear();
     currentJob()?.throwIfEnded();
     const cause = `POST ${path} is not metered`;
-    if (settings.unmetered === 'error' && !settings.strict) throw this.#refusal(cause, 'Wrap it in meter.call');
+    const remedy = howToCharge(this.#path);
+    if (settings.unmetered === 'error' && !settings.strict) throw this.#refusal(cause, remedy);
     if (refuses(settings, evadesBudget)) {
-      const why = { cause: `the meter cannot tell the cost of POST ${path}`, remedy: 'Wrap them in meter.call' };
+      const why = { cause: `the meter cannot tell the cost of POST ${path}`, remedy };
       reportMissed(accountant, settings, this.#url.hostname, why, evadesBudget);
     }
-    accountant.warnOnce(`${cause}, so its usage is not limited or charged; use meter.call`);
+    accountant.warnOnce(`${cause}, so its usage is not limited or charged. ${remedy}.`);
   }
 
   async #checkAccountable(demand: Demand, body: Json, lacksUsage: boolean): Promise<void> {

@@ -18,6 +18,7 @@ import { currentSender } from '../nesting.js';
 import { refuse } from '../refusals.js';
 import {
   apiOf,
+  howToCharge,
   isForeignCall,
   isModelCall,
   isModelPath,
@@ -185,7 +186,7 @@ function expecting({ origin }: URL): Entry | undefined {
 function reportIfModelCall(entry: Entry | undefined, url: URL, content: string | undefined, why: Why): void {
   const path = unescape(url.pathname);
   if (isForeignCall(path, content)) {
-    const remedy = 'Wrap them in meter.call, or use an API that the meter supports';
+    const remedy = `${howToCharge(path)}, or use an API that the meter supports`;
     report(entry, url, { cause: `the meter does not understand POST ${path}`, remedy });
   } else if (isModelCall(path, undefined) || isModelCall(path, content)) report(entry, url, why);
 }
@@ -198,7 +199,7 @@ function reportBypass(url: URL, content: string | undefined, why: Why): void {
   const isProvider = found !== undefined || isCheckedProvider(url);
   if (isProvider && isModelPath(path)) report(found, url, why, true);
   else if (isProvider && isPaidPost(url.hostname, path)) {
-    report(found, url, { ...why, remedy: why === EARLIER_FETCH ? why.remedy : 'Wrap them in meter.call' }, true);
+    report(found, url, { ...why, remedy: why === EARLIER_FETCH ? why.remedy : howToCharge(path) }, true);
   } else reportIfModelCall(found ?? expecting(url), url, content, why);
 }
 
