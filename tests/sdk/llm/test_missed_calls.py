@@ -104,20 +104,23 @@ def test_a_chat_service_on_an_instrumented_server_is_no_model(provider, meter):
         post(provider.url + "/channels/17/messages", {"text": "Hi"})
 
 
-def test_a_request_without_a_model_is_refused_if_a_model_has_a_budget(cluster, meter):
-    cluster.meter(models={"gpt-4o": {"budget": 1}}).instrument("https://a.test")
-    with pytest.raises(ConfigError, match="bypasses models="):
-        post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
-
-
-def test_a_request_without_a_model_is_reported_if_models_have_limits(cluster, meter, caplog):
-    limited = cluster.meter(models={"gpt-4o": {"rpm": 1}}, prices={"": {"input": 1, "output": 1}})
+@pytest.mark.parametrize("limit", ["rpm", "concurrency", "budget"])
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_request_without_a_model_is_refused_if_a_model_has_a_limit(cluster, meter, limit, is_stored):
+    limited = cluster.meter(budget=None, models={"gpt-4o": {limit: 1}})
+    if is_stored:
+        with limited.call("gpt-4o", input_tokens=1, max_output_tokens=1):
+            limited = Meter("llm", runstate=cluster.server.client())
     limited.instrument("https://a.test")
+    with pytest.raises(ConfigError, match="bypasses models=") as refused:
+        post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
+    assert refusal_of(refused.value) is refused.value
+
+
+def test_a_request_without_a_model_is_only_reported_if_the_program_says_so(cluster, meter, caplog):
+    cluster.meter(budget=None, models={"gpt-4o": {"rpm": 1}}, unmetered="warn").instrument("https://a.test")
     post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
     assert ["bypasses models=" in message for message in caplog.messages] == [True]
-    limited.instrument("https://a.test", strict=True)
-    with pytest.raises(ConfigError, match="bypasses models="):
-        post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
 
 
 def test_a_strict_meter_refuses_other_servers_unless_they_have_a_meter(cluster, meter):

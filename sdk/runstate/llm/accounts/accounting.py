@@ -117,6 +117,7 @@ class Ticket:
         outcome: What the call is charged if it ends now.
         partial: Returns what the response has shown, if it is a stream that has not reached its end.
         background: The provider finishes the call whatever its caller does.
+        may_bypass_limits: A call that names no model is sent even if some model has limits of its own.
         is_recorded: A durable job records the response. The settlement of a whole one waits for `send_postponed`.
         idle_since: When the response was last read, by `clock.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
@@ -136,6 +137,7 @@ class Ticket:
         self.outcome = UNKNOWN
         self.partial: Callable[[], PartialUsage | None] | None = None
         self.background = self.is_recorded = False
+        self.may_bypass_limits = False
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
@@ -316,6 +318,7 @@ class Ticket:
 
     async def _declare(self) -> list[Resource]:
         await self.account.limits.refresh(self._run.space)
+        self._check_named()
         self._limits = self.account.limits.of(self.demand.model)
         prices = self.account.prices if self._of("budgets") else None
         if prices is not self._prices:  # a budget that the meter omits has been found, or was deleted
@@ -324,6 +327,15 @@ class Ticket:
         if self.demand.server is not None and (keys := await self._pause_keys()):
             self._limits = pauses.with_keys(self._limits, keys)
         return [await self._declare_limit(limit) for limit in self._limits]
+
+    def _check_named(self) -> None:
+        """Refuse a call that would evade the limits of its model because it names none, or else warn of it."""
+        if self.demand.model or not self.account.limits.has_model_limits():
+            return
+        message = "a request that names no model, such as a stored prompt, bypasses models=; add `model` to it"
+        self.account.warn_once(message, message)  # a client may hide the error
+        if not self.may_bypass_limits:
+            raise failing_job(f"{self.account.label}: {message}")
 
     async def _pause_keys(self) -> list[Limit]:
         """Return the keys that carry the call's pauses, or none if the API key may not create their quotas."""

@@ -143,11 +143,9 @@ class Limits:
         """Names the meter in the keys of its pauses."""
         return self._name if _has_quota(self._shared + self._stored_shared) else f"{self._name}:cooldown"
 
-    def has_models(self) -> bool:
-        return bool(self._by_model)
-
-    def has_model_budget(self) -> bool:
-        return any(limit.kind == "budgets" for limit in chain(*self._by_model.values()))
+    def has_model_limits(self) -> bool:
+        """Return whether any model has a limit of its own."""
+        return any(self._by_model.values()) or bool(self._stored_by_model)
 
     def has_own_quota(self, model: str) -> bool:
         """Return whether this model has a quota that other models do not share."""

@@ -232,11 +232,7 @@ class Metering:
         demand = _measure(api, url, body, content, headers)
         ticket = Ticket(self.account, demand, self._tokens(body))
         ticket.background = bool(body.get("background"))
-        if not demand.model and self.account.limits.has_models():
-            message = "a request that names no model, such as a stored prompt, bypasses models=; add `model` to it"
-            self.account.warn_once(message, message)  # a client may hide the error
-            if self._refuses(is_paid=self.account.limits.has_model_budget()):
-                raise failing_job(f"{self.account.label}: {message}")
+        ticket.may_bypass_limits = self._allows_bypass()
         if self.refuse_unmetered:
             if ticket.background and not body.get("stream"):
                 raise self.refusal("a background response reports its usage only if retrieved", "Remove `background`")
@@ -272,11 +268,15 @@ class Metering:
 
     def _refuses(self, *, is_paid: bool) -> bool:
         """Return whether to refuse a request that the meter cannot charge."""
+        return self.strict or (is_paid and not self._allows_bypass() and self.account.has_budget())
+
+    def _allows_bypass(self) -> bool:
+        """Return whether a request that evades a limit is sent, with a warning."""
         if self.strict is not None:
-            return self.strict
+            return not self.strict
         if (routine := ROUTINE.get()) is not None and routine.execution.store.origin.has_uncharged_calls:
-            return False  # the job finishes by the rules under which it began
-        return is_paid and self.unmetered != "warn" and self.account.has_budget()
+            return True  # the job finishes by the rules under which it began
+        return self.unmetered == "warn"
 
     def refusal(self, cause: str, remedy: str) -> ConfigError:
         """Return the error for a request that `unmetered="error"` refuses."""

@@ -273,9 +273,18 @@ describe('meter.fetch', { concurrency: true }, () => {
     const fields = { model: undefined, max_tokens: 100_000 };
     assert.equal(refusalOf(await (await start(t)).post(fields)).name, 'BudgetExceededError');
     assert.match(refusalOf(await (await start(t, { unmetered: 'error' })).post(fields)).message, /names no model/);
-    const limited = await start(t, { models: { small: { budget: 1 } } });
-    assert.match(refusalOf(await limited.post({ model: undefined })).message, /bypasses the option models/);
   });
+
+  for (const limit of ['rpm', 'concurrency', 'budget']) {
+    it(`refuses a request without a model if a model has ${limit}, also if only the cluster says so`, async (t) => {
+      const { post, provider, rs } = await start(t, { budget: undefined, models: { small: { [limit]: 1 } } });
+      assert.match(refusalOf(await post({ model: undefined })).message, /bypasses the option models/);
+      await (await post()).text();
+      const other = new Meter('llm', { runstate: rs, fetch: provider.respond });
+      const response = await other.fetch(URL, { method: 'POST', body: JSON.stringify({ messages: [] }) });
+      assert.match(refusalOf(response).message, /bypasses the option models/);
+    });
+  }
 
   it('leaves the bytes of a signed request and of an unknown Bedrock model unchanged', async (t) => {
     const { meter, post, provider, server } = await start(t, { unmetered: 'warn' });

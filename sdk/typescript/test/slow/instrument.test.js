@@ -279,10 +279,10 @@ for (const [url, body, cause] of [
   });
 }
 
-test('reports a request without a model if models have limits, and refuses one of a chat service', async (s, t) => {
+test('only reports a request without a model if told to, and refuses one of a chat service', async (s, t) => {
   await start(s, t);
   const post = mockServers();
-  const meter = new Meter('paid', { budget: '50', models: { small: { rpm: 1 } }, runstate: s.rs });
+  const meter = new Meter('paid', { budget: '50', models: { small: { rpm: 1 } }, unmetered: 'warn', runstate: s.rs });
   meter.instrument('https://a.test');
   assert.match(await post('https://a.test/channels/17/messages', { text: 'Hi' }), /names no model, so it has no price/);
   assert.deepEqual(

@@ -31,6 +31,8 @@ const LOOKUP_INTERVAL_MS = 60_000; // of `WaitCheck`
 export interface Admission {
   /** Replaces the expected tokens. */
   tokens?: TokenEstimate | undefined;
+  /** Whether a call that names no model is sent even if some model has limits of its own. */
+  mayBypassLimits?: boolean;
   timeoutMs: number;
   signal: AbortSignal | undefined;
 }
@@ -83,13 +85,13 @@ export class Accountant {
     };
   }
 
-  /** Warns if a call bypasses the limits of its model because it names none. If `refuses` says so, also throws. */
-  checkNamed({ model }: Demand, refuses: (evadesBudget: boolean) => boolean): void {
-    if (model || !this.#limits.hasModels) return;
+  /** Refuses a call that would evade the limits of its model because it names none, or else warns of it. */
+  #checkNamed({ model }: Demand, mayBypassLimits = false): void {
+    if (model || !this.#limits.hasModelLimits) return;
     const message =
       'a request that names no model, such as a stored prompt, bypasses the option models; add `model` to it';
     this.warnOnce(message); // a client may hide the error
-    if (refuses(this.#limits.hasModelBudget)) throw finalRefusal(`${this.label}: ${message}`);
+    if (!mayBypassLimits) throw finalRefusal(`${this.label}: ${message}`);
   }
 
   /**
@@ -145,7 +147,7 @@ export class Accountant {
     }
   }
 
-  async #admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
+  async #admit(demand: Demand, { tokens, mayBypassLimits, timeoutMs, signal }: Admission): Promise<Ticket> {
     idleMeters.clear();
     currentJob()?.throwIfEnded();
     const run = currentRun(this.#run);
@@ -154,6 +156,7 @@ export class Accountant {
     const needsPrice = this.#limits.declaresBudget && this.#limits.hasBudget(demand.model);
     const known = needsPrice ? await this.#prices.quote(demand) : undefined; // a missing one fails before any request
     await this.#limits.refresh(run.space, signal);
+    this.#checkNamed(demand, mayBypassLimits);
     const limits = this.#limits.of(demand.model);
     const quote = limits.budgets.length > 0 ? (known ?? (await this.#prices.quote(demand))) : undefined;
     const estimator = this.#estimators.getOrInsertComputed(demand.model, () => new Estimator());

@@ -146,12 +146,10 @@ export class Limits {
     return stored.some((name) => !this.#declaredNames.includes(name));
   }
 
-  get hasModels(): boolean {
-    return this.#byModel.size > 0;
-  }
-
-  get hasModelBudget(): boolean {
-    return this.#byModel.values().some(({ budgets }) => budgets.length > 0);
+  /** Whether any model has a limit of its own. */
+  get hasModelLimits(): boolean {
+    const own = [...this.#byModel.values(), ...this.#storedByModel.values()];
+    return own.some(({ quotas, pools, budgets }) => quotas.length + pools.length + budgets.length > 0);
   }
 
   /** Returns the resources that a call with these limits acquires. Throws `ConfigError` if they do not suit a meter. */

@@ -260,13 +260,13 @@ class Exchange {
     warnIfUnrecorded(`a call of ${accountant.label}`);
     if (hasJobOrRun() && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);
-    accountant.checkNamed(demand, (evadesBudget) => refuses(settings, evadesBudget));
     const signed = isSigned(headers, url);
     const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;
     if (settings.unmetered === 'error')
       await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));
     const ticket = await accountant.admit(demand, {
       tokens: settings.estimate && checkEstimate(settings.estimate, body),
+      mayBypassLimits: !refuses(settings, true),
       timeoutMs: Math.min(settings.timeoutMs ?? defaultTimeoutMs(headers), signed ? SIGNED_TIMEOUT_MS : Infinity),
       signal: this.#signal,
     });
@@ -488,11 +488,11 @@ export interface Why {
   remedy: string;
 }
 
-/** Returns whether to refuse one. `evadesBudget` is whether it is known to be paid, and there is a budget. */
-function refuses({ unmetered, strict }: MissedSettings, evadesBudget: boolean): boolean {
+/** Returns whether to refuse one. `evadesLimit` is whether it is known to need a limit that the meter has. */
+function refuses({ unmetered, strict }: MissedSettings, evadesLimit: boolean): boolean {
   // A job finishes by the rules under which it began.
   const isExempt = routines.getStore()?.execution.store.origin.hasUnchargedCalls;
-  return strict ?? (evadesBudget && unmetered !== 'warn' && !isExempt);
+  return strict ?? (evadesLimit && unmetered !== 'warn' && !isExempt);
 }
 
 /** Warns of a model call that the meter cannot charge. If it refuses the call, also throws and fails the job. */
