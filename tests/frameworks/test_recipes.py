@@ -137,11 +137,10 @@ def spend_the_rest(budget):
 def test_every_block_of_the_pages_is_run() -> None:
     counts = {title: len(blocks) for title, blocks in BLOCKS.items()}
     clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3")  # in test_clients.py
-    prices = "Current prices in TypeScript"  # in tests/typescript/test_provider_examples.py, as is the AI SDK
     # Their Python blocks run in test_durable_recipes.py.
     durable = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK", "Sessions")
     fallback = "Fall back to another provider"  # in test_fallbacks.py
-    single = dict.fromkeys((*CALLS, *clients, prices, *durable, fallback, "AI SDK"), 1)
+    single = dict.fromkeys((*CALLS, *clients, *durable, fallback, "AI SDK"), 1)  # the last in tests/typescript
     assert counts == single | {"A tool that writes to the context": 2}
 
 

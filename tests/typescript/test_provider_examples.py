@@ -26,14 +26,6 @@ fetch(`${process.env.ANTHROPIC_BASE_URL}/v1/messages`, { method: 'POST', body })
   .then((reply) => reply.json())
   .then(({ content }) => process.stdout.write(content[0].text));
 """
-DOWNLOAD = """import { Meter } from 'runstate-cluster-sdk';
-const models = [{ id: 'new-model', match: { equals: 'new-model' }, prices: { input_mtok: 7, output_mtok: 9 } }];
-globalThis.fetch = async () => Response.json([{ id: 'openai', name: 'OpenAI', api_pattern: 'none', models }]);
-"""
-CALL_OF_A_NEW_MODEL = """const usage = { inputTokens: 1_000_000, outputTokens: 0 };
-const meter = new Meter('openai', { budget: 50, provider: 'openai' });
-await meter.call('new-model', (call) => call.reportUsage(usage), { inputTokens: 1 });
-"""
 STREAMING_HANDLER = """import { streamText } from 'ai';
 async function stream(prompt: string): Promise<string> {
   const abortSignal = runstate.context()?.signal;
@@ -104,7 +96,7 @@ def ai_sdk(request: pytest.FixtureRequest) -> str:
 def programs() -> dict[str, list[Block]]:
     """The programs of each test, by the name of their folder in `project`."""
     recipe, mcp = examples_in("frameworks.md")
-    prices, context = examples_in("reference/llm.md")
+    (context,) = examples_in("reference/llm.md")
     extensions = {"stream": Block("ts", STREAMING_HANDLER), "mcp": mcp, "context": context}
     answering = [*examples_in("../../sdk/typescript/README.md"), recipe]
     (endpoint,) = examples_in("endpoint.md")
@@ -113,7 +105,6 @@ def programs() -> dict[str, list[Block]]:
         **{name: [with_failing_tool(recipe, *failure)] for name, failure in TOOL_ERRORS.items()},
         **{name: [extended(recipe, block, *EXTENSIONS[name])] for name, block in extensions.items()},
         "endpoint": [replace(endpoint, printed=ANSWER)],
-        "prices": [replace(prices, text=f"{DOWNLOAD}{prices.text}{CALL_OF_A_NEW_MODEL}")],
     }
 
 
@@ -191,9 +182,3 @@ def test_endpoint_example_meters_a_subprocess(programs, project, tmp_path):
         environ["PATH"] = f"{tmp_path}{os.pathsep}{environ['PATH']}"
         run(programs["endpoint"], environ, project / "endpoint", warns=[MOCK_HOST])
         assert Decimal(server.client().budgets.spending("anthropic")["total"]) == provider.bill > 0
-
-
-def test_meter_uses_the_prices_that_the_example_loads(programs, project):
-    with runstate.testing.server() as server:
-        run(programs["prices"], reader(server.environ(), "default"), project / "prices")
-        assert Decimal(server.client().budgets.spending("openai")["total"]) == 7

@@ -44,7 +44,7 @@ describe('a paid request', { concurrency: true }, () => {
   for (const each of cases('llm_paid', 'media')) {
     it(`is charged for ${each.name}`, async (t) => {
       const { meter, sent, reserved, balance, server } = await start(t, each);
-      const { fetch } = meter({ prices: each.npmPrices });
+      const { fetch } = meter();
       await (await fetch(...argumentsOf(each))).text();
       await (await fetch(new Request(...argumentsOf(each)))).text();
       assert.deepEqual(reserved, [each.reserved, each.reserved].map(Number));
