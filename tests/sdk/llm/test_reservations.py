@@ -132,7 +132,7 @@ def test_ten_calls_without_an_output_limit_stay_within_the_budget_and_explain_th
         calls += [threads.submit(http.post, URL, json=REQUEST) for _ in range(8)]
         eventually(lambda: caplog.records, what="the warning")
         may_answer.set()
-    assert [type(call.exception()) for call in calls[2:]] == [BudgetExceededError] * 8
+    assert [isinstance(call.exception(), BudgetExceededError) for call in calls[2:]] == [True] * 8
     assert (len(billed), cluster.money()) == (2, (Decimal("3.6"), 0))
     assert caplog.messages == [
         "meter 'llm': calls wait because others have reserved budget 'llm'. A request for model 'thinker' has no "
