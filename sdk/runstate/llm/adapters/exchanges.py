@@ -94,7 +94,13 @@ class _Transport:
         earlier = _earlier.get(routine.execution) or _earlier.setdefault(routine.execution, EarlierRequests())
         body = earlier.parser.parse(request.content)
         identity = identify(api, request.url.path, body, earlier)
-        prepare = partial(_Exchange, self, api)
+        allows_bypass = self.metering.allows_bypass()  # now, because the call is sent outside its job's history
+
+        def prepare(request: Any, body: Json) -> _Exchange:
+            exchange = _Exchange(self, api, request, body)
+            exchange.ticket.may_bypass_limits = allows_bypass
+            return exchange
+
         if is_step_embedding(routine, identity):
             return EmbeddingCall(routine, self.http, identity, partial(prepare, request, body), blocking=self.blocking)
         return RecordedCall(routine, self.http, identity, request, body, prepare, blocking=self.blocking)
@@ -232,7 +238,7 @@ class Metering:
         demand = _measure(api, url, body, content, headers)
         ticket = Ticket(self.account, demand, self._tokens(body))
         ticket.background = bool(body.get("background"))
-        ticket.may_bypass_limits = self._allows_bypass()
+        ticket.may_bypass_limits = self.allows_bypass()
         if self.refuse_unmetered:
             if ticket.background and not body.get("stream"):
                 raise self.refusal("a background response reports its usage only if retrieved", "Remove `background`")
@@ -268,9 +274,9 @@ class Metering:
 
     def _refuses(self, *, is_paid: bool) -> bool:
         """Return whether to refuse a request that the meter cannot charge."""
-        return self.strict or (is_paid and not self._allows_bypass() and self.account.has_budget())
+        return self.strict or (is_paid and not self.allows_bypass() and self.account.has_budget())
 
-    def _allows_bypass(self) -> bool:
+    def allows_bypass(self) -> bool:
         """Return whether a request that evades a limit is sent, with a warning."""
         if self.strict is not None:
             return not self.strict

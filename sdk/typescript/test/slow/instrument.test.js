@@ -192,6 +192,15 @@ test('lets an older job use meter.call outside a step, and make a call that its 
   assert.deepEqual([calls.length, s.warned('not record meter.call'), s.warned('neither limited')], [2, 1, 1]);
 });
 
+test('lets an older job bypass the limits of a model', async (s, t) => {
+  await start(s, t);
+  const post = mockServers();
+  t.mock.getter(Origin.prototype, 'hasUnchargedCalls', () => true);
+  new Meter('paid', { models: { small: { rpm: 1 } }, runstate: s.rs }).instrument('https://a.test');
+  await s.run(async () => assert.equal(await post('https://a.test/v1/responses', { prompt: {} }), undefined));
+  assert.equal(s.warned('bypasses the option models'), 1);
+});
+
 test('refuses another server only if it is known to bill', async (s, t) => {
   const { meter } = await start(s, t);
   const post = mockServers();

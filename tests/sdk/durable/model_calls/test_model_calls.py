@@ -525,6 +525,16 @@ def test_only_an_older_job_makes_a_paid_call_that_its_budget_misses(client, name
         job.result(HANG_SECONDS)
 
 
+@pytest.mark.parametrize("is_older", [False, True])
+def test_only_an_older_job_bypasses_the_limits_of_a_model(client, name, monkeypatch, is_older):
+    monkeypatch.setattr(Origin, "has_uncharged_calls", is_older)
+    provider = httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))
+    http = Meter(name, models={"small": {"rpm": 1}}, runstate=client).client(transport=provider)
+    job = client.queue(name, lambda _: http.post(URL, json={"messages": []}).status_code, durable=True).send(1)
+    with serving(client), nullcontext() if is_older else pytest.raises(runstate.TaskFailedError, match="no model"):
+        job.result(HANG_SECONDS)
+
+
 def test_warns_of_a_call_in_a_thread_without_the_handlers_context(client, name, caplog):
     transport = httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))
     with Meter(name, runstate=client).client(transport=transport) as http:

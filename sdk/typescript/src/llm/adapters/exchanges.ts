@@ -134,6 +134,8 @@ class Exchange {
   readonly #mayBeMetered: boolean;
   /** Whether `meter.call` charges it, unless it is such a call. */
   readonly #isInBlock = currentSender()?.isBlock === true;
+  /** Decided at the start, because a recorded call is sent outside its job's history. */
+  readonly #mayBypassLimits: boolean;
   #headers: Headers;
   #signal: AbortSignal | undefined;
   #api: Api | undefined;
@@ -152,6 +154,7 @@ class Exchange {
     this.#url = new URL(request?.url ?? (input as string | URL));
     this.#path = unescape(this.#url.pathname);
     this.#mayBeMetered = apiOf(this.#path) !== undefined;
+    this.#mayBypassLimits = !refuses(settings, true);
     if (this.#mayBeMetered || this.#isPaid) [this.input, this.init] = copyOf(input, init);
     this.#headers = new Headers(this.init?.headers ?? request?.headers);
     this.#signal = signalOf(init, request);
@@ -266,7 +269,7 @@ class Exchange {
       await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));
     const ticket = await accountant.admit(demand, {
       tokens: settings.estimate && checkEstimate(settings.estimate, body),
-      mayBypassLimits: !refuses(settings, true),
+      mayBypassLimits: this.#mayBypassLimits,
       timeoutMs: Math.min(settings.timeoutMs ?? defaultTimeoutMs(headers), signed ? SIGNED_TIMEOUT_MS : Infinity),
       signal: this.#signal,
     });
