@@ -30,9 +30,9 @@ from runstate.limits.once.decorator import OnceFunction, once
 from runstate.limits.setup import SetupVerbs
 from runstate.limits.slots import SlotsVerbs
 from runstate.queues.decorators import QueueVerbs
+from runstate.runs.blocks import UseBlock
 from runstate.runs.events import WatchVerbs
 from runstate.runs.implicit_steps import current_facts
-from runstate.runs.owners import UseBlock
 from runstate.runs.run import GENERATED_KEY, Run
 from runstate.runs.timing import TimingVerbs
 from runstate.steps.asking import QuestionVerbs
@@ -338,13 +338,14 @@ def use(run: Runstate) -> AbstractContextManager[Runstate]:
     same `use`.
 
     The current run is a context variable. New tasks and the work of a `ThreadPoolExecutor` inherit it, but a plain
-    thread does not. An async function or a generator takes the run that is current when it starts to execute.
+    thread does not. An async function or a generator takes the run that is current when it starts to execute. A
+    block in a generator keeps its run after a `yield`, whoever resumes it.
 
     Args:
         run: A client, usually from `child()` or `run()`. The block yields it.
 
     Raises:
-        ConfigError: `run` is not a `Runstate`, or a synchronous FastAPI dependency or stream would yield in the block.
+        ConfigError: `run` is not a `Runstate`, or a synchronous FastAPI dependency would yield in the block.
             Also raised by a call in the block if its client has another space, or no endpoint in common with `run`.
 
     Example:

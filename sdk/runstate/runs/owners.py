@@ -10,24 +10,18 @@ work for an owner whose context they lack. Where it can only suspect that, it wa
 from __future__ import annotations
 
 import asyncio
-import dis
-import inspect
-import sys
-import threading
 from collections.abc import Iterable, Mapping
-from types import FrameType
 from typing import Any
 
 from runstate._core.resources.lookup import is_split
-from runstate._core.runtime.frame_leases import stack
 from runstate._core.runtime.reporting import report, report_once
 from runstate._core.work.call_tracking import setting
 from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled
 from runstate._core.work.verdicts import RetryLater
 from runstate.durable.state.routines import ROUTINE, RUNNING, Execution, current_runner
 from runstate.errors import ConfigError, NonRetryableError
-from runstate.runs.patches import IN_FAKE_JOB, STARTER, TAKEN, Owner, has_owner, install, is_stray, records_pools
-from runstate.runs.run import USE, Run, Use, outlives_job, used_run
+from runstate.runs.patches import IN_FAKE_JOB, STARTER, TAKEN, Owner, has_owner, is_stray, records_pools
+from runstate.runs.run import USE, Run, outlives_job, used_run
 
 _THREAD_REMEDY = "Submit the work to a ThreadPoolExecutor instead."
 _QUEUE_REMEDY = (
@@ -44,50 +38,6 @@ _LATE_CALL = (
     "share a queue, pass it the work with `runstate.call_through` or `acall_through`. Otherwise await the call, or "
     "give the work a `use` of its own."
 )
-
-
-# ---------------------------------------------------------------------- `use` in a web framework's threads
-
-
-class UseBlock[T](Use[T]):
-    """The block of `runstate.use`."""
-
-    def __enter__(self) -> T:
-        install()
-        if type(threading.current_thread()).__module__.startswith("anyio.") and _outlasts_its_thread(sys._getframe(1)):
-            raise ConfigError(
-                "use: a synchronous FastAPI dependency or stream cannot yield in this block, because the code after "
-                "the `yield` runs in another context, and so in the default run. Define it with `async def`."
-            )
-        return super().__enter__()
-
-
-def _outlasts_its_thread(entering: FrameType) -> bool:
-    """Return whether the block that a frame is entering stays open when the thread has done its piece of work."""
-    for frame in stack(entering):
-        if frame.f_globals.get("__name__", "").startswith(("anyio.", "starlette.concurrency")):
-            return True
-        if frame.f_code.co_name not in ("__enter__", "enter_context") and not _yields_in_block(frame):
-            break
-    return False
-
-
-def _yields_in_block(frame: FrameType) -> bool:
-    """Return whether the `with` statement that a frame is entering has a `yield` in its body."""
-    if not frame.f_code.co_flags & inspect.CO_GENERATOR:
-        return False
-    code: Any = dis.Bytecode(frame.f_code)
-
-    def handlers_of(offset: int) -> list[int]:
-        target = next((entry.target for entry in code.exception_entries if entry.start <= offset < entry.end), None)
-        return [] if target is None else [target, *handlers_of(target)]
-
-    later = [instruction for instruction in code if instruction.offset > frame.f_lasti]
-    block = handlers_of(later[0].offset)[0]
-    return any(each.opname == "YIELD_VALUE" and block in handlers_of(each.offset) for each in later)
-
-
-# ---------------------------------------------------------------------- the checks of calls
 
 
 def check_run(run: Run, what: str) -> Run:

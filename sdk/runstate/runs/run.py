@@ -529,31 +529,40 @@ class Use[T]:
         if self._entered:
             raise ConfigError("use: its result covers one block; call use(run) again for each block")
         self._entered = True
-        self.outer = USE.get()
+        self.outer = innermost_use()
         self._token = USE.set(self)
         self.run.space.session.has_requests = True
         return self._value
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.has_exited = True
+        self._restore(kind)
+        del self._token  # it refers to the context
+
+    def _restore(self, kind: type[BaseException] | None) -> None:
         try:
             USE.reset(self._token)
-        except ValueError:  # such as in the task that closes a dropped generator
+        except ValueError:  # such as where a dropped coroutine is closed
             self.exited_elsewhere = True
             if kind is None or issubclass(kind, Exception):
                 report_once(
-                    "a `use` block ended in another context than it began in, so code after a `yield` in it, and the "
-                    "code that it yielded to, worked in the default run. Requests can then get each other's results "
-                    "and escape their budgets. If a web framework runs this generator, define it with `async def`."
+                    "a `use` block ended in another context than it began in, so code in it may have worked in the "
+                    "default run. Requests can then get each other's results and escape their budgets. Enter and exit "
+                    "the block in the task or thread that does the work."
                 )
-        del self._token  # it refers to the context
+
+
+def innermost_use() -> Use[Any] | None:
+    """Return the innermost `use` that applies to the caller, or None."""
+    use = None if outlives_job() else USE.get()
+    while use is not None and use.exited_elsewhere:
+        use = use.outer
+    return use
 
 
 def used_run() -> Run | None:
     """Return the run of the innermost `use`, or None."""
-    use = None if outlives_job() else USE.get()
-    while use is not None and use.exited_elsewhere:
-        use = use.outer
+    use = innermost_use()
     return None if use is None else use.run
 
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -292,20 +292,96 @@ def test_tasks_keep_their_runs_after_their_blocks_and_share_a_pool(client, name,
 # ---------------------------------------------------------------------- generators
 
 
-@pytest.mark.parametrize("is_dropped", [False, True])
-def test_block_that_is_stepped_in_copied_contexts_is_reported_unless_dropped(client, caplog, is_dropped):
-    def body():
-        with use(client.child(key="acme")):
+def current(client):
+    """Return the key of the current run, or None for the default run."""
+    return client.once(lambda: client.context().run.key, name="current")()
+
+
+@contextmanager
+def tenant_of(client, customer):
+    with use(request_of(client, customer)):
+        yield
+
+
+def stream_for(client, run, enter=use):
+    with enter(run):
+        yield current(client)
+        with suppress(KeyError):
+            yield current(client)
+        yield current(client)
+    yield current(client)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("consumer", ["one context", "copied contexts", "threads"])
+def test_interleaved_generators_keep_their_runs(client, caplog, consumer, is_wrapped):
+    @contextmanager
+    def wrapped(run):
+        with ExitStack() as stack:
+            yield stack.enter_context(use(run))
+
+    def resume(step, *arguments):
+        if consumer == "threads":
+            return in_thread(step, *arguments)
+        return step(*arguments) if consumer == "one context" else contextvars.copy_context().run(step, *arguments)
+
+    streams = [stream_for(client, request_of(client, each), wrapped if is_wrapped else use) for each in CUSTOMERS]
+    assert [resume(next, each) for each in streams * 2] == CUSTOMERS * 2
+    assert [resume(each.throw, KeyError()) for each in streams] == CUSTOMERS
+    for each in streams:
+        resume(each.close)
+    assert (current(client), caplog.text) == (None, "")
+
+
+def test_async_generator_and_its_tasks_keep_their_run_if_each_step_has_a_task(client, caplog):
+    async def stream(customer):
+        with use(request_of(client, customer)):
+            try:
+                while True:
+                    yield await asyncio.create_task(asyncio.to_thread(current, client))
+            finally:
+                closed.append(current(client))
+
+    async def main():
+        streams = [stream(customer) for customer in CUSTOMERS]
+        seen = [await asyncio.gather(*map(anext, streams)) for _ in range(2)]
+        await asyncio.gather(*(each.aclose() for each in streams))
+        return seen
+
+    closed = []
+    assert (asyncio.run(main()), closed, caplog.text) == ([CUSTOMERS] * 2, CUSTOMERS, "")
+
+
+def test_consumer_keeps_its_own_run_beside_a_suspended_generator(client):
+    stream = stream_for(client, request_of(client, "acme"))
+    with tenant_of(client, "globex"):
+        assert [(item, current(client)) for item in stream] == [("acme", "globex")] * 3 + [("globex", "globex")]
+    assert current(client) is None
+
+
+@pytest.mark.parametrize("end", ["here", "in a block", "in a thread"])
+def test_fixture_lends_its_run_until_its_block_ends(client, end):
+    def fixture(outer, inner):
+        with use(outer), use(inner):
             yield
 
-    steps = body()
-    contextvars.copy_context().run(next, steps)
-    contextvars.copy_context().run(steps.close if is_dropped else lambda: next(steps, None))
-    assert ("define it with `async def`" in caplog.text) != is_dropped
+    steps = fixture(*(request_of(client, each) for each in CUSTOMERS))
+    next(steps)
+    assert current(client) == "globex"
+    with use(client.run("other")) if end == "in a block" else nullcontext():
+        in_thread(list, steps) if end == "in a thread" else list(steps)
+    assert current(client) is None
+
+
+def test_context_manager_that_exits_in_another_context_is_reported(client, caplog):
+    tenant = tenant_of(client, "acme")
+    contextvars.copy_context().run(tenant.__enter__)
+    tenant.__exit__(None, None, None)
+    assert "ended in another context" in caplog.text
 
 
 @pytest.mark.slow
-def test_a_synchronous_fastapi_dependency_or_stream_cannot_yield_under_use(client):
+def test_a_synchronous_fastapi_stream_can_yield_under_use_but_no_such_dependency(client):
     from fastapi import Depends, FastAPI
     from fastapi.responses import StreamingResponse
     from fastapi.testclient import TestClient
@@ -346,11 +422,12 @@ def test_a_synchronous_fastapi_dependency_or_stream_cannot_yield_under_use(clien
     def run_id():
         return client.run_id()
 
-    for arguments in [(run_id, direct), (run_id, wrapped), (lambda: StreamingResponse(direct()),)]:
+    for arguments in [(run_id, direct), (run_id, wrapped)]:
         with pytest.raises(ConfigError, match="Define it with `async def`"):
             get(*arguments)
     pages = [get(run_id, closed, in_loop), get(tenant()(run_id)), get(lambda: StreamingResponse(closed()))]
     assert pages == [request.run_id()] * 3
+    assert get(lambda: StreamingResponse(f"{key}," for key in stream_for(client, request))) == "acme,acme,acme,None,"
 
 
 # ---------------------------------------------------------------------- the end of the worker's run
