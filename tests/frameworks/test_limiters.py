@@ -128,13 +128,18 @@ def test_instrument_alone_binds_langchains_limiter_in_nextjs(project, start_work
         assert_customers_stay_apart(worker, provider, memory)
 
 
-def test_a_bundled_langchain_that_the_sdk_cannot_reach_is_reported(project, start_worker, provider):
+def test_a_bundled_langchain_that_the_sdk_cannot_reach_is_refused_once_jobs_overlap(project, start_worker, provider):
+    def send(customer):
+        with runstate.use(runstate.child("ticket", tags={"customer": customer})):
+            return runstate.agent("clerks").send(f"Refund the last order of {customer}.")
+
     worker = start_worker("worker", [NODE, bundle(project, "--external:runstate-cluster-sdk")])
+    send("Acme")
+    eventually(lambda: provider.calls["Acme"], what=worker.log_tail)
+    with pytest.raises(runstate.TaskFailedError, match="cannot reach the copy of @langchain/core"):
+        send("Globex").result(HANG_SECONDS)
     provider.released = 1
-    with runstate.use(runstate.child("ticket", tags={"customer": "Acme"})):
-        job = runstate.agent("clerks").send("Refund the last order of Acme.")
-    eventually(job.questions, what=worker.log_tail)
-    assert "the SDK cannot reach the copy of @langchain/core" in worker.output()
+    assert provider.stats()["requests"] == 1
 
 
 @pytest.mark.parametrize("package", OTHER_LIMITERS)

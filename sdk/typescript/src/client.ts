@@ -26,7 +26,7 @@ import { checkFunction } from './limits/calls/wrapper.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './limits/capacity.js';
 import { once, type OnceFunction, type OnceOptions } from './limits/once/decorator.js';
 import { setup, type SetupOptions } from './limits/setup.js';
-import { asUseBlock } from './queues/sending.js';
+import { countingSends } from './queues/sending.js';
 import type { Question } from './queues/jobs/job.js';
 import type { QuestionsOptions } from './queues/jobs/question-rows.js';
 import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb } from './queues/queue.js';
@@ -476,7 +476,8 @@ export class Runstate implements AsyncDisposable {
    *
    * In `fn` and all that it starts, the verbs and meters of the default export and of `new Runstate()` work in that run.
    * So do the handlers of the jobs that they send. A verb of another space or cluster throws `ConfigError`. Once an async
-   * `fn` has ended, a split budget refuses the work that it has left running, unless `fn` has returned a stream.
+   * `fn` has ended, a split budget refuses the work that it has left running, unless `fn` has returned a stream. A generator,
+   * `ReadableStream` or `Response` that `fn` returns keeps the run wherever it is read.
    *
    * @example
    * const answer = await runstate.use(request, () => research('tides'));
@@ -486,7 +487,7 @@ export class Runstate implements AsyncDisposable {
       throw new ConfigError(`use: expected a client, such as child(name) or run({ id }) returns, not ${show(run)}`);
     }
     checkFunction(fn, 'use');
-    return useBlock(run.#run, () => asUseBlock(fn));
+    return useBlock(run.#run, fn, countingSends());
   }
 
   /**
@@ -559,7 +560,7 @@ export class Runstate implements AsyncDisposable {
    * const reply = await runstate.callThrough((task) => limiter.schedule(task), () => client.responses.create(request));
    */
   callThrough<T>(enqueue: (task: () => Promise<void>) => unknown, work: () => T): Promise<Awaited<T>> {
-    return callThrough(enqueue, work, 'program') as Promise<Awaited<T>>;
+    return callThrough(enqueue, work) as Promise<Awaited<T>>;
   }
 
   /**

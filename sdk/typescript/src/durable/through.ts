@@ -15,19 +15,17 @@ import { deferredSlots, keepingBusy, routines } from './state/routines.js';
 
 const INTERRUPTED = Symbol('interrupted');
 
-type Binder = 'langchain' | 'program';
-
-/** Who has bound the innermost work around the caller. */
-export const binders = callStorage<Binder>();
+/** Set in the work of `bindWork`. */
+export const binders = callStorage<true>();
 
 /**
  * Returns a task that runs `work` in the caller's context, wherever it is called.
  *
  * The task also ends when a call in the work is interrupted. Pass its result to `unlessInterrupted`.
  */
-export function bindWork(work: () => unknown, binder: Binder): () => Promise<unknown> {
+export function bindWork(work: () => unknown): () => Promise<unknown> {
   return AsyncResource.bind(() =>
-    binders.run(binder, async () => {
+    binders.run(true, async () => {
       const region = regions.getStore()?.child();
       if (region === undefined) return work();
       const left = new Promise((resolve) => onAbort(region.left, () => resolve(INTERRUPTED)));
@@ -45,7 +43,6 @@ export function unlessInterrupted(result: unknown): unknown {
 export async function callThrough(
   enqueue: (task: () => Promise<void>) => unknown,
   work: () => unknown,
-  binder: Binder,
 ): Promise<unknown> {
   checkWork(enqueue, 'callThrough');
   checkWork(work, 'callThrough');
@@ -62,7 +59,7 @@ export async function callThrough(
   const request = (): Promise<void> => (granted ??= keepingBusy('a wait for a limiter', takeSlot()));
   const run = async (): Promise<unknown> => {
     if (!routines.getStore()?.replay.awaited) await request();
-    return deferredSlots.run([...(deferredSlots.getStore() ?? []), request], () => bindWork(work, binder)());
+    return deferredSlots.run([...(deferredSlots.getStore() ?? []), request], () => bindWork(work)());
   };
   return run().finally(release).then(unlessInterrupted);
 }

@@ -192,9 +192,10 @@ class KeyChoice {
   }
 }
 
-/** Runs the function of one `use` call. */
-export function asUseBlock<T>(fn: () => T): T {
-  return jobsOfBlock.run(new Map(), fn);
+/** Returns a function that runs the code of one `use` block, whose sends share their counts. */
+export function countingSends(): <T>(task: () => T) => T {
+  const counts: Counts = new Map();
+  return (task) => jobsOfBlock.run(counts, task);
 }
 
 async function refuseIfActive(run: Run, taskId: string, signal: AbortSignal | undefined): Promise<void> {

@@ -13,6 +13,7 @@ import { currentJob } from '../core/work/job-context.js';
 import { markFinal } from '../core/work/verdicts.js';
 import { type Execution, runningAttempts } from '../durable/state/routines.js';
 import { ConfigError, NonRetryableError } from '../errors.js';
+import { bindLazyResult, type Enter, isGenerator } from './lazy-results.js';
 import { followsUse, hasJobOrRun, type Run, usedRun } from './run.js';
 
 const REMEDY =
@@ -23,19 +24,62 @@ const LATE_CALL =
   'it belongs to a job or a `use` block that has ended, so it may work for another customer. If jobs or requests share ' +
   'a queue, pass it the work with `runstate.callThrough`. Otherwise await the call, or give the work a `use` of its own.';
 
-const blocks = callStorage<{ hasEnded: boolean }>();
+/** A job's attempt or a `use` block, and the one in which it has begun. */
+interface Owner {
+  hasEnded: boolean;
+  outer: Owner | undefined;
+}
 
-/** Runs a `use` block. It ends with its promise, unless that gives a stream. A synchronous one only starts work. */
-export function useBlock<T>(run: Run, fn: () => T): T {
-  const block = { hasEnded: false };
-  const result = usedRun.run(run, () => blocks.run(block, fn));
+const owners = callStorage<Owner>();
+const blocks = callStorage<Owner>();
+let openOwners = 0;
+let haveOwnersOverlapped = false;
+
+function beginOwner(): Owner {
+  haveOwnersOverlapped = hasOtherOwners();
+  openOwners++;
+  let outer = owners.getStore();
+  while (outer?.hasEnded) outer = outer.outer; // a loop can begin each block in the context of the one before
+  return { hasEnded: false, outer };
+}
+
+function endOwner(owner: Owner): void {
+  owner.hasEnded = true;
+  openOwners--;
+}
+
+/** Returns whether a shared queue can hold work of another owner than the caller's. Such work can outlast its owner. */
+export function hasOtherOwners(): boolean {
+  if (haveOwnersOverlapped) return true;
+  let own = 0;
+  for (let owner = owners.getStore(); owner !== undefined; owner = owner.outer) if (!owner.hasEnded) own++;
+  return openOwners > own;
+}
+
+/** Runs an attempt of a job. */
+export function asOwner(attempt: () => Promise<void>): Promise<void> {
+  const owner = beginOwner();
+  return owners.run(owner, attempt).finally(() => endOwner(owner));
+}
+
+/**
+ * Runs a `use` block. It ends with its promise, unless that gives a stream. A synchronous one only starts work.
+ *
+ * `around` adds the context that the block has in higher layers.
+ */
+export function useBlock<T>(run: Run, fn: () => T, around: Enter): T {
+  const block = beginOwner();
+  const enter: Enter = (task) => usedRun.run(run, () => owners.run(block, () => blocks.run(block, () => around(task))));
+  const result = enter(fn);
+  bindLazyResult(result, enter);
   if (!(result instanceof Promise && result.constructor === Promise)) return result; // a subclass has further methods
   const fulfil = (value: unknown): unknown => {
-    block.hasEnded = !isStream(value);
+    if (isStream(value)) bindLazyResult(value, enter);
+    else endOwner(block);
     return value;
   };
   const reject = (error: unknown): never => {
-    block.hasEnded = true;
+    endOwner(block);
     throw error;
   };
   return result.then(fulfil, reject) as T;
@@ -44,7 +88,7 @@ export function useBlock<T>(run: Run, fn: () => T): T {
 /** The results of the AI SDK and of Mastra have a `textStream`. */
 function isStream(value: unknown): boolean {
   if (typeof value !== 'object' || value === null) return false;
-  return value instanceof Response || Symbol.asyncIterator in value || 'textStream' in value;
+  return value instanceof Response || isGenerator(value) || Symbol.asyncIterator in value || 'textStream' in value;
 }
 
 /** Returns whether the caller has its run from an owner that has ended. `home` is the run of the call's client. */

@@ -115,6 +115,32 @@ describe('use', { concurrency: true }, () => {
     assert.equal(await use(active, nested), await active.runId());
   });
 
+  test('a generator, stream or response that it returns keeps the run, wherever that is read', async (t) => {
+    const { rs } = await start(t);
+    const current = rs.once(() => context().run.key ?? 'default', { name: 'current' });
+    function* promises() {
+      for (let count = 0; count < 4; count++) yield current();
+    }
+    async function* keys() {
+      for (let count = 0; count < 4; count++) yield await current();
+    }
+    const join = async (items) => (await Array.fromAsync(items)).join('');
+    const ownKey = () => new TransformStream({ flush: async (output) => output.enqueue(await current()) });
+    const [acme, globex] = [request(rs, 'acme'), request(rs, 'globex')];
+    for (const [create, read, readersOwn = ''] of [
+      [() => promises(), join],
+      [() => keys(), join],
+      [async () => keys(), join],
+      [() => ReadableStream.from(keys()), join],
+      [() => ReadableStream.from(keys()), (stream) => join(stream.pipeThrough(ownKey())), 'globex'],
+      [async () => new Response(ReadableStream.from(keys()).pipeThrough(new TextEncoderStream())), (got) => got.text()],
+      [() => new Response(keys()), (response) => response.text()],
+    ]) {
+      const result = await use(acme, create);
+      assert.equal(await use(globex, () => read(result)), 'acme'.repeat(4) + readersOwn, String(create));
+    }
+  });
+
   test('an event stream keeps the run of its call', async (t) => {
     const { rs, proxied } = await start(t);
     const [{ proxy, client }, acme, controller] = [await proxied(), request(rs, 'acme'), new AbortController()];

@@ -145,15 +145,6 @@ it('callThrough passes on the errors of the work and of the queue', async () => 
   await assert.rejects(callThrough(limit, forever()), /callThrough: expected a function/);
 });
 
-test("a call of LangChain's client is reported only if it has not passed the hook", async (s) => {
-  const model = cappedModel(s);
-  const headers = { 'user-agent': 'langchainjs-openai/1.0.0' };
-  await use(runOf(s, 'ann'), () => new AsyncCaller({}).call(model, 'ann', headers));
-  assert.deepEqual(s.server.warnings, []);
-  await use(runOf(s, 'bob'), () => model('bob', headers));
-  assert.equal(s.warned("LangChain's limiter may give one job's model call to another"), 1);
-});
-
 test('an idle job is reported only once an unbound model call has been interrupted', async (s) => {
   useTimings({ idleHandlerMs: 50 });
   const model = cappedModel(s);

@@ -14,7 +14,6 @@ import { idleMeters, noteUnsettledCall } from '../../durable/attempt.js';
 import { type Routine, routines } from '../../durable/state/routines.js';
 import { ConfigError, RunstateError } from '../../errors.js';
 import { checkRequest, warnIfLate, warnIfUnrecorded } from '../../runs/owners.js';
-import { hasJobOrRun } from '../../runs/run.js';
 import type { Accountant } from '../accounts/accounting.js';
 import { credentialOf } from '../accounts/pauses.js';
 import type { Ticket } from '../accounts/settlements.js';
@@ -43,7 +42,7 @@ import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from
 import { correct, label, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
 import { copyOf } from './fetch-arguments.js';
-import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
+import { mayHaveWrongOwner, UNBOUND } from './langchain.js';
 import { embedInStep, isStepEmbedding } from './recording/embeddings.js';
 import { EarlierRequests, identify, secretsOf } from './recording/recorded-form.js';
 import { type ModelRequest, RecordedCall, type Recorder } from './recording/replay.js';
@@ -97,6 +96,8 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
       return watch(await forward(accountant, settings, input, init));
     }
     const exchange = new Exchange(accountant, settings, input, init, request);
+    const refusal = exchange.refuseIfMixedUp();
+    if (refusal !== undefined) return refusal;
     try {
       return watch(
         await (routine === undefined
@@ -163,6 +164,12 @@ class Exchange {
   /** Whether it is known to cost money. A request that is not is sent at once, with the caller's arguments. */
   get #isPaid(): boolean {
     return !this.#isInBlock && isPaidPost(this.#url.hostname, this.#path);
+  }
+
+  /** Refuses a call that may have another owner's context. It must not reach that owner's history either. */
+  refuseIfMixedUp(): Response | undefined {
+    if (!(this.#mayBeMetered && mayHaveWrongOwner(this.#headers))) return undefined;
+    return refuse(finalRefusal(`${this.accountant.label}: ${UNBOUND}`), undefined);
   }
 
   /** Like `run`, unless the history of a durable job has the response. */
@@ -261,7 +268,6 @@ class Exchange {
     }
     checkRequest(`a call of ${accountant.label}`, content);
     warnIfUnrecorded(`a call of ${accountant.label}`);
-    if (hasJobOrRun() && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);
     const signed = isSigned(headers, url);
     const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;

@@ -9,6 +9,7 @@ import type { LeasedMessage } from '../../core/work/deliveries.js';
 import { loadTracing } from '../../core/work/tracing.js';
 import { FORMAT } from '../../durable/history/rules.js';
 import { StoppedError } from '../../errors.js';
+import { asOwner } from '../../runs/owners.js';
 import { currentRun, followsUse, outsideUse, Run, usedRun } from '../../runs/run.js';
 import type { Queue, QueueDefinition } from '../queue.js';
 import { chooseQueues, ServedQueue } from '../redefinitions.js';
@@ -144,7 +145,7 @@ function serveQueue(
       const { current } = worker;
       current.jobs.checkAdmitted(job.delivery);
       return runs.enter(job.delivery, (jobRun) =>
-        new Attempt(current, jobRun, address, job, call).run(isStopping, checkReplay),
+        asOwner(() => new Attempt(current, jobRun, address, job, call).run(isStopping, checkReplay)),
       );
     },
   });
