@@ -193,6 +193,7 @@ class CallKey:
     Attributes:
         text: The key to send.
         fingerprint: The fingerprint to send: this call's, or a stored one that matches it.
+        identity: What a history knows the call by. A deploy that edits or moves the function's file does not change it.
         omission: Describes something that may identify a customer, and that the key cannot cover. Otherwise None.
     """
 
@@ -200,6 +201,7 @@ class CallKey:
         """`shares_states` says whether to accept the result of the same body with other defaults or another class."""
         self.text = text
         self.fingerprint = call.text
+        self.identity = extend_key(call.own_key(text), call.state)
         self.omission: str | None = None
         self._name = name
         self._shares_states = shares_states

@@ -119,7 +119,7 @@ def once(
 
     async def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any], *, blocking: bool) -> bool:
         call = keys.key_to_forget(args, kwargs)
-        current = home_of(run.current(), "once", call.text, call.fingerprint)
+        current = home_of(run.current(), "once", call.identity)
         return await unless_recorded(current, ["forget", call.text], lambda: _forget(current, call), blocking=blocking)
 
     def forget(*args: Any, **kwargs: Any) -> bool:
@@ -168,7 +168,7 @@ class _OnceHooks(StackableHooks):
         """Raise ConfigError before any work starts if its result could not be restored."""
         self._store = run.space.session.config.payload_store
         settings.codec.check()
-        self._run = home_of(run, "once", key.text, key.fingerprint)
+        self._run = home_of(run, "once", key.identity)
         self._is_moved = self._run is not run
         self._settings = settings
         self._key = key
@@ -182,7 +182,7 @@ class _OnceHooks(StackableHooks):
         self._is_shared = used_run() is not None and not run.is_used  # called by a request, but in another run
         self._facts = current_facts()
         if self._facts is not None:
-            self._call, text = self._facts.match(self._run.path, "once", key.text, key.fingerprint)
+            self._call, text = self._facts.match(self._run.path, "once", key.identity)
             self.recorded = None if text is None else StoredResult(json.loads(text))
 
     async def begin(self) -> StoredResult | None:

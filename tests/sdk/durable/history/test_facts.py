@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import runpy
 from contextlib import suppress
 from decimal import Decimal
 from unittest.mock import AsyncMock
@@ -81,6 +82,24 @@ def test_a_replay_gets_the_result_of_once_that_has_expired(scene, quote, stack):
         return [repr(approved), repr(await quote())]
 
     assert scene.restart(program, approve=True) == ["Decimal('100')", "Decimal('900')"]
+
+
+@pytest.mark.parametrize(("folder", "price"), [("v2", "100"), ("v1", "900")], ids=["moved", "edited"])
+def test_a_replay_gets_the_result_of_once_after_a_deploy(scene, tmp_path, folder, price):
+    def deployed(folder, price):
+        (file := tmp_path / folder / "prices.py").parent.mkdir(exist_ok=True)
+        file.write_text(f"async def quote():\n    CALLS.append(1)\n    return {price}\n")
+        return scene.client.once(runpy.run_path(str(file), {"CALLS": calls})["quote"], ttl=0)
+
+    calls = []
+    quotes = [deployed("v1", "100"), deployed(folder, price)]
+
+    async def program():
+        approved = await quotes[scene.again]()
+        await areceive("ok")
+        return approved
+
+    assert (scene.restart(program, approve=True), calls) == (100, [1])
 
 
 def test_a_result_of_once_that_no_record_has_followed_is_read_again(scene, quote):
