@@ -1,4 +1,4 @@
-"""This tree's SDKs resume the durable jobs that each release has parked. `released/__init__.py` describes the files."""
+"""This tree's SDKs resume or replay each release's durable jobs. `released/__init__.py` describes the files."""
 
 import json
 import re
@@ -18,9 +18,13 @@ from tests.sdk.durable.released import archives, imports  # noqa: E402
 from tests.sdk.durable.released.calls import model_calls  # noqa: E402
 
 BEFORE_DURABLE_JOBS = {"0.1.0"}
+BEFORE_EXPORTED_JOBS = {"0.2.0", "0.3.0", "0.3.0-2", "0.4.0", "0.5.0", "0.6.0"}
 *OLDER, NEWEST = archives.releases()
 ARCHIVES = [*(pytest.param(name, marks=pytest.mark.slow) for name in OLDER), NEWEST]
-# Formats 1 to 4. The archive of 0.6.0 has unfinished failure hooks, which an export refuses.
+WITH_EXPORTED_JOBS = [
+    each for name, each in zip(archives.releases(), ARCHIVES, strict=True) if name not in BEFORE_EXPORTED_JOBS
+]
+# Formats 1 to 4. The archives from 0.6.0 on have unfinished failure hooks, which an export refuses.
 EXPORTED = ["0.2.0", "0.3.0-2", "0.4.0", "0.5.0"]
 
 # By file of 0.4.0: the call that defines every queue, and what makes the durable ones agents with a stream.
@@ -74,6 +78,15 @@ def edit(folder, edits):
 def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
     stored = extract(version, worker, tmp_path)
     archives.check(stored, archives.resume(tmp_path, worker, stored))
+
+
+@pytest.mark.parametrize("version", WITH_EXPORTED_JOBS)
+def test_replays_the_exported_jobs_of_a_release(version, worker, tmp_path):
+    """Each SDK also replays the one job of the others whose calls are the same in both languages."""
+    stored = extract(version, worker, tmp_path)["replayed"]
+    assert stored.keys() == {f"{worker}.{name}.job" for name in ("short", "failed", "solved")}
+    expected = stored | {f"{other}.short.job": stored[f"{worker}.short.job"] for other in archives.WORKERS}
+    assert archives.replay(tmp_path, worker, list(expected)) == expected
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Write a release's archive, and resume the jobs in one."""
+"""Write a release's archive, and resume or replay the jobs in one."""
 
 import asyncio
 import fnmatch
@@ -7,6 +7,7 @@ import json
 import shutil
 import subprocess
 import sys
+import tempfile
 import zipfile
 from collections import deque
 from contextlib import asynccontextmanager
@@ -27,7 +28,8 @@ WORKERS = {
     "python-async": [sys.executable, "program.py", "async"],
     "typescript": ["node", "program.mjs"],
 }
-PROGRAMS = {"python": "*.py", "typescript": "*.mjs"}  # by folder
+# By folder. With its `__init__.py`, the directory would be a package, whose name is part of the `once` keys.
+PROGRAMS = {"python": "[!_]*.py", "typescript": "*.mjs"}
 PAYLOAD_STORE = "payloads"  # the folder that the programs name
 DOWNTIME_MS = 3_600_000  # longer than the dead worker's leases
 TIMEOUT_SECONDS = 180  # longer than the programs' own limit, whose error says what hangs
@@ -58,7 +60,7 @@ def find_same_program(folder):
 
 
 def record(folder, worker):
-    """Park a worker's jobs with this tree's SDK and server, and check that they resume. `folder` has the programs."""
+    """Park and export a worker's jobs with this tree's SDK and server, and check them. `folder` has the programs."""
 
     async def park():
         server = MemoryServer()
@@ -69,10 +71,16 @@ def record(folder, worker):
         return {"space": space, "parked": report}
 
     stored = asyncio.run(park())
-    resumed = resume(folder, worker, stored)
-    assert [each for each in resumed["results"].values() if str(each).startswith("failed")] == []
+    with tempfile.TemporaryDirectory() as name:  # a later worker has the programs in another directory
+        copy = shutil.copytree(folder, Path(name, "copy"), symlinks=True)
+        resumed = resume(copy, worker, stored)
+        stored["replayed"] = replay(copy, worker, sorted(each.name for each in copy.glob(f"{worker}.*.job")))
+    failed = {name: each for name, each in resumed["results"].items() if str(each).startswith("failed")}
+    assert not failed, f"these jobs have failed: {failed}"
     stored["resumed"] = {"results": resumed["results"], "effects": sorted(resumed["effects"])}
     check(stored, resumed)
+    for file, replayed in stored["replayed"].items():
+        assert replayed["result"] == outcome_of(folder / file), f"the replay of {file} has another result than its job"
     (folder / f"{worker}.json").write_text(json.dumps(stored, indent=1))
 
 
@@ -94,11 +102,24 @@ def resume(folder, worker, stored):
     return asyncio.run(finish())
 
 
+def replay(folder, worker, files):
+    """Replay exported jobs with this tree's SDK and no server, and return what each has shown, by file."""
+    report = _run_program(folder, worker, "replay", files, {})
+    assert report["effects"] == [], "a replay ran a step or called a model"
+    return report["results"]
+
+
+def outcome_of(file):
+    """Return the result of an exported job, or None if it has failed."""
+    return json.loads(file.read_bytes())["job"].get("outcome")
+
+
 def check(stored, resumed):
     """Compare the report of a worker that has resumed jobs with what their release stored."""
     parked = stored["parked"]
     expected = stored["resumed"]
-    assert sorted(set(resumed["effects"]) & set(parked["effects"])) == [], "finished work ran again"
+    repeated = sorted(set(resumed["effects"]) & set(parked["effects"]))
+    assert not repeated, f"finished work ran again: {repeated}"
     _compare(resumed["results"], expected["results"], "the jobs ended differently")
     _compare(resumed["saw"], parked["saw"], "the handlers saw other values")
     _compare(resumed["keys"], parked["keys"], "the steps in progress have other keys")
@@ -150,16 +171,18 @@ async def serving(server):
 
 
 async def run(server, space, folder, worker, phase, jobs=None):
-    """Run a worker's program to its end, and return its report."""
+    """Run a worker's program against a server, and return its report."""
+    variables = space | {"RUNSTATE_ENDPOINTS": server.url, "RUNSTATE_PROXY": "none"}
+    return await asyncio.to_thread(_run_program, folder, worker, phase, jobs, variables)
+
+
+def _run_program(folder, worker, phase, jobs, variables):
     if worker == "typescript":
         node_sdk.prepare_project(folder)
-    environ = tree_environ() | space | {"RUNSTATE_ENDPOINTS": server.url, "RUNSTATE_PROXY": "none"}
-    environ["PYTHONPATH"] = str(ROOT / "sdk")
-    done = await asyncio.to_thread(
-        subprocess.run,
+    done = subprocess.run(
         [*WORKERS[worker], phase],
         cwd=folder,
-        env=environ,
+        env=tree_environ() | variables | {"PYTHONPATH": str(ROOT / "sdk")},
         input=json.dumps(jobs).encode(),
         stdout=subprocess.PIPE,
         timeout=TIMEOUT_SECONDS,

@@ -1,4 +1,4 @@
-"""Scenarios of jobs that began under `runstate.agent`, whose histories have format 5."""
+"""Scenarios of jobs that began under `runstate.agent`, whose rules format 5 has added."""
 
 from models import ask, open_stream
 from modes import call, native, sleep, step, together
@@ -125,6 +125,19 @@ async def raised_failure():
     return outcome
 
 
+async def cleaned_up_failure():
+    """A step has followed the failure, so the retry does not reopen the child."""
+    try:
+        return await call(checks, checks.acall, "bad seat")
+    finally:
+        await act("release the seat")
+
+
+def retry_to_failure(job):
+    wait_state(job.retry(), "failed")
+    return "is final"
+
+
 @client.budget("reports", reserve=1, limit=1, per="run")
 @native
 async def buy_report(topic):
@@ -168,5 +181,6 @@ SCENARIOS = {
     "agent's failed gather": Scenario(failed_gather, in_step=False, queue="agents"),
     "agent's handled failure": failed(handled_failure),
     "agent's raised failure": failed(raised_failure),
+    "agent's cleaned-up failure": failed(cleaned_up_failure, "agents", retry_to_failure),
     "agent's refusal in a step": failed(refusal_in_step, "agents", top_up_and_retry),
 }

@@ -1,4 +1,4 @@
-"""Scenarios of jobs that are sent in a child run without a key, which is new at each replay."""
+"""Scenarios of jobs that are sent in a child run without a key."""
 
 from agents import checks, failed
 from modes import call
@@ -6,6 +6,8 @@ from scenario import Scenario, client, stop
 from subagents import delegate, paused
 
 import runstate
+
+OUTSIDE = client.child("outside")  # no history has its key, so each worker has another
 
 
 async def open_gather():
@@ -28,7 +30,13 @@ async def failed_gather():
     return [results, runstate.context().attempt]
 
 
+async def gather_outside():
+    with runstate.use(OUTSIDE):
+        return await delegate("outside")
+
+
 SCENARIOS = {
+    "gather in a run from outside the job": paused(gather_outside, 2, queue="agents"),
     "gather in a run without a key": paused(open_gather, 2, queue="agents"),
     "send in a run without a key": Scenario(pause=repeated_send, in_step=False),
     "failed gather in a run without a key": failed(failed_gather, "agents"),

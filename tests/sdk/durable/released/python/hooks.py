@@ -2,7 +2,7 @@
 
 import threading
 
-from modes import native, sleep, step, together
+from modes import call, native, sleep, step, together
 from scenario import (
     HANG_SECONDS,
     OPTIONS,
@@ -36,7 +36,7 @@ def describe(failure):
 
 async def notify(failure):
     await act(f"apologize for {failure.input}")
-    FAILURES[failure.input] = [*describe(failure), failure.reason]
+    FAILURES[failure.input] = [*describe(failure), failure.reason, failure.step]
 
 
 async def undo(failure):
@@ -72,24 +72,57 @@ def cancel(job):
 
 def retry_after_notification(job):
     """This hook has undone nothing, so the retry keeps the history."""
-    wait_until(lambda: FAILURES)
+    wait_until(lambda: "pending hook" in FAILURES)
     retried = job.retry()
     retried.send("approval", "approved")
-    return [FAILURES, retried.result(HANG_SECONDS)]
+    return [FAILURES["pending hook"], retried.result(HANG_SECONDS)]
+
+
+@step()
+async def check_visa():
+    raise runstate.NonRetryableError(effect("no visa"))
+
+
+def read_failure(_):
+    wait_until(lambda: "hook after a step's error" in FAILURES)
+    return FAILURES["hook after a step's error"][-1]
+
+
+@client.once
+@native
+async def fare(trip):
+    return effect(f"fare to {trip} in {PHASE}")
 
 
 async def book(trip):
-    """The retry runs both steps again, with new keys."""
+    """The retry runs both steps again, with new keys, and the `once` function too."""
 
     @step()
     async def reserve(what):
         return [effect(f"reserve {what} to {trip} in {PHASE}"), runstate.context().key]
 
+    await call(fare, fare, trip)
     reserved = await together(reserve("a seat"), reserve("a room"))
     if PHASE == "resume":
         return [[text, key in REPORT["jobs"][f"keys to {trip}"]] for text, key in reserved]
     REPORT["jobs"][f"keys to {trip}"] = [key for _, key in reserved]
     raise runstate.NonRetryableError("sold out")
+
+
+@step(name="rent a car" if PHASE == "park" else "hire a car")
+async def rent():
+    return effect("rent a car")
+
+
+async def rent_and_wait():
+    return [await rent(), await approval()]
+
+
+def cancel_without_undo(job):
+    """The history says that this step was defined outside the job, so the second worker knows that it lacks it."""
+    cancel(job)
+    wait_until(lambda: get(f"/tasks/{job.id}").get("hook", {}).get("failed"))
+    return "is not undone"
 
 
 def wait_undone(job):
@@ -123,4 +156,14 @@ SCENARIOS = {
     "pending hook": Scenario(pause=approval, queue="notified", park=cancel, finish=retry_after_notification),
     MIDWAY: undone("Oslo", wait_refunding, start_over_after_refusal),
     "finished undo hook": undone("Lima", wait_undone, start_over),
+    "hook after a step's error": Scenario(
+        pause=check_visa,
+        in_step=False,
+        queue="notified",
+        park=lambda job: wait_state(job, "failed"),
+        finish=read_failure,
+    ),
+    "renamed step": Scenario(
+        pause=rent_and_wait, in_step=False, queue="undone", park=wait_delayed, finish=cancel_without_undo
+    ),
 }

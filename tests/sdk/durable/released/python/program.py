@@ -1,7 +1,7 @@
-"""Durable jobs that one worker parks and another resumes: `program.py sync|async park|resume`.
+"""Durable jobs that one worker parks and another resumes: `program.py sync|async park|resume|replay`.
 
 Later SDKs run a stored copy of this folder, so it uses only the public API. The program reads the IDs of the parked
-jobs from standard input, and prints `REPORT`.
+jobs, or the names of the exported ones, from standard input, and prints `REPORT`.
 """
 
 import json
@@ -14,24 +14,28 @@ import branches
 import builds
 import child_runs
 import children
+import exports
+import facts
 import hooks
 import identity
 import large_values
 import models
 import questions
 import races
+import sends
 import steps
 import streams
 import subagents
+import values
 import waits
 from models import ask
 from modes import step
-from scenario import IMPATIENT, PHASE, REPORT, act, client, queue
+from scenario import IMPATIENT, PATIENT, PHASE, REPORT, act, client, queue
 
 import runstate
 
 MODULES = (models, steps, waits, children, subagents, identity, agents, questions, streams, large_values)
-MODULES += (races, branches, child_runs, hooks, builds)
+MODULES += (races, branches, child_runs, hooks, builds, facts, values, sends)
 SCENARIOS = {name: scenario for module in MODULES for name, scenario in module.SCENARIOS.items()}
 
 
@@ -44,7 +48,8 @@ async def in_progress(name):
 
 async def handle(name):
     scenario = SCENARIOS[name]
-    REPORT["saw"][name] = await scenario.before()
+    if (seen := await scenario.before()) is not None:  # the second worker does not run every job
+        REPORT["saw"][name] = seen
     if not scenario.in_step:
         return await scenario.pause()
     return [await in_progress(name), await ask(f"{name}: sum up")]
@@ -62,6 +67,7 @@ QUEUES = {
     "thread pools": queue("thread-pools", durable=True, thread_pools=True)(handle),
     "detailed streams": queue("detailed-streams", client.agent, stream={"reasoning": True, "tools": True})(handle),
     "impatient": queue("impatient", client.agent, **IMPATIENT)(handle),
+    "patient": queue("patient", client.agent, **PATIENT)(handle),
     "kept": queue("kept", client.agent, keep_history="7d")(handle),
     "notified": queue("notified", client.agent)(handle),
     "undone": queue("undone", client.agent)(handle),
@@ -84,6 +90,7 @@ def park():
             scenario.park(find_job(name))
         except AssertionError as error:
             raise AssertionError(f"{name!r} was not parked: {find_job(name).status()}") from error
+    exports.export()
 
 
 def resume():
@@ -99,7 +106,11 @@ def resume():
             REPORT["results"][name] = f"failed: {error}"
 
 
+def replay():
+    REPORT["results"] = {file: exports.replay(file) for file in json.load(sys.stdin)}
+
+
 if __name__ == "__main__":
-    park() if PHASE == "park" else resume()
+    {"park": park, "resume": resume, "replay": replay}[PHASE]()
     print(json.dumps(REPORT), flush=True)
     os._exit(0)  # like a crash, this returns no job

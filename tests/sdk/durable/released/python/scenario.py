@@ -23,11 +23,13 @@ REPORT = {
 }
 STOPPED = set()  # job IDs
 # With 2 attempts, the resumed jobs would run one at a time.
-OPTIONS = {"attempts": 3, "concurrency": 60, "backoff": 0, "lease": "10m"}
+OPTIONS = {"attempts": 3, "concurrency": 100, "backoff": 0, "lease": "10m"}
 REPLAY = {"replay_timeout": HANG_SECONDS / 4}  # so that a divergence is reported as one
 IMPATIENT = {"replay_timeout": 3} if PHASE == "park" else {}  # for a replay that is meant to be stuck
+PATIENT = IMPATIENT or {"replay_timeout": 3 * HANG_SECONDS}  # for one that only a note can get going again
+PAYLOAD_STORE = None if PHASE == "replay" else "payloads"
 
-client = runstate.Runstate(run="released", timeout=HANG_SECONDS, payload_store="payloads")
+client = runstate.Runstate(run="released", timeout=HANG_SECONDS, payload_store=PAYLOAD_STORE)
 
 
 def queue(name, define=client.queue, **options):

@@ -139,10 +139,10 @@ async def steps_in_executor():
     return [await in_executor(without_context), await in_executor(copy_context().run, with_context)]
 
 
-async def step_in_own_pool():
+async def step_in_own_pool(label):
     @runstate.step
     def tool():
-        return effect("tool in a thread pool")
+        return effect(label)
 
     with ThreadPoolExecutor() as pool:
         future = pool.submit(tool)
@@ -182,13 +182,32 @@ def expect_final_error(job):
     return {"state": status.state, "attempt": status.attempt}
 
 
+async def discarded_records():
+    """The first attempt leaves a copy of the step's error, which is for readers, and a discarded model call."""
+
+    @step()
+    async def upload():
+        if runstate.context().attempt == 1:
+            await ask("name the upload")
+            raise ValueError("a bad name")
+        return [await stop(), effect("upload")]
+
+    return await upload()
+
+
+def describe_steps(job):
+    return [job.result(HANG_SECONDS), [[each.kind, each.name, each.state] for each in job.steps()]]
+
+
 SCENARIOS = {
     "arguments and results": Scenario(arguments_and_results),
     "failed steps": Scenario(failed_steps),
     "nested and parallel steps": Scenario(nested_and_parallel_steps),
     "large or abandoned step": Scenario(large_or_abandoned_step),
     "steps in an executor": Scenario(steps_in_executor),
-    "step in a thread pool": Scenario(step_in_own_pool, in_step=False, queue="thread pools"),
+    "step in a thread pool": Scenario(lambda: step_in_own_pool("pooled tool"), in_step=False, queue="thread pools"),
+    "thread pool by default": Scenario(lambda: step_in_own_pool("tool in any pool"), in_step=False, queue="agents"),
+    "discarded records": Scenario(pause=discarded_records, in_step=False, queue="kept", finish=describe_steps),
     "nested key": Scenario(pause=stop_in_nested_step),
     "final error": approved(pause=raise_after_approval, in_step=False, finish=expect_final_error),
 }

@@ -48,6 +48,14 @@ async def model_text():
     return [*replies, await ask("last reply")]
 
 
+async def withheld_text():
+    """The call asks for no stream, so its text appears only when the second worker returns it."""
+    *_, content = await ask("draft to return")
+    await act("check the draft")
+    await stop()
+    return json.loads(content)["choices"][0]["message"]["content"]
+
+
 async def own_parts():
     @step()
     async def search():
@@ -141,6 +149,7 @@ async def hidden_step():
 
 SCENARIOS = {
     "streamed replies": streamed(model_text),
+    "withheld text": streamed(withheld_text),
     "streamed parts": streamed(own_parts),
     "unfinished streamed reply": streamed(unfinished_answer, park=wait_text),
     "closed streamed reply": streamed(closed_answer),

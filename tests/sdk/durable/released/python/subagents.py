@@ -70,7 +70,7 @@ def paused(pause, children, **fields):
     return Scenario(pause=pause, park=park, **(defaults | fields))
 
 
-async def delegate(name, **options):
+async def delegate(name, /, **options):
     return await call(analysts.gather, analysts.agather, [f"{name} 1", f"{name} 2"], **options)
 
 

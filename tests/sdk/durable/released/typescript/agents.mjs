@@ -1,4 +1,4 @@
-// Scenarios of jobs that began under `runstate.agent`, whose histories have format 5.
+// Scenarios of jobs that began under `runstate.agent`, whose rules format 5 has added.
 
 import { BudgetExceededError, context, NonRetryableError, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { ask, openStream } from './models.mjs';
@@ -96,6 +96,20 @@ async function raisedFailure() {
   return outcome;
 }
 
+/** A step has followed the failure, so the retry does not reopen the child. */
+async function cleanedUpFailure() {
+  try {
+    return await checks('bad seat');
+  } finally {
+    await act('release the seat');
+  }
+}
+
+async function retryToFailure(job) {
+  await waitState(await job.retry(), 'failed');
+  return 'is final';
+}
+
 const buyReport = client.budget('reports', (topic) => effect(`buy a report on ${topic}`), {
   reserve: 1,
   limit: 1,
@@ -143,5 +157,6 @@ export default {
   "agent's failed gather": scenario({ before: failedGather, inStep: false, queue: 'agents' }),
   "agent's handled failure": failed(handledFailure),
   "agent's raised failure": failed(raisedFailure),
+  "agent's cleaned-up failure": failed(cleanedUpFailure, { queue: 'agents', finish: retryToFailure }),
   "agent's refusal in a step": failed(refusalInStep, { queue: 'agents', finish: topUpAndRetry }),
 };

@@ -1,9 +1,11 @@
-// Scenarios of jobs that are sent in a child run without a key, which is new at each replay.
+// Scenarios of jobs that are sent in a child run without a key.
 
 import { context, use } from 'runstate-cluster-sdk';
 import { checks, failed } from './agents.mjs';
 import { client, scenario, stop } from './scenario.mjs';
 import { delegate, paused } from './subagents.mjs';
+
+const outside = client.child('outside'); // no history has its key, so each worker has another
 
 const openGather = () => use(client.child('research').child('search', { key: 'web' }), () => delegate('keyless'));
 
@@ -23,6 +25,7 @@ async function failedGather() {
 }
 
 export default {
+  'gather in a run from outside the job': paused(() => use(outside, () => delegate('outside')), 2, { queue: 'agents' }),
   'gather in a run without a key': paused(openGather, 2, { queue: 'agents' }),
   'send in a run without a key': scenario({ pause: repeatedSend, inStep: false }),
   'failed gather in a run without a key': failed(failedGather, { queue: 'agents' }),

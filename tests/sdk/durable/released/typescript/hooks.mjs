@@ -29,7 +29,7 @@ function describe({ jobId, state, input, steps }) {
 
 async function notify(failure) {
   await act(`apologize for ${failure.input}`);
-  failures[failure.input] = [...describe(failure), failure.reason];
+  failures[failure.input] = [...describe(failure), failure.reason, failure.step];
 }
 
 async function undo(failure) {
@@ -50,7 +50,7 @@ async function undo(failure) {
 /** The first worker lacks the code of one hook, whose job therefore waits. */
 export async function defineHooks(notified, undone) {
   undone.onFailure(undo, { undo: true, ...OPTIONS, ...REPLAY });
-  if (PHASE === 'resume') notified.onFailure(notify, { undo: false, ...OPTIONS });
+  if (PHASE !== 'park') notified.onFailure(notify, { undo: false, ...OPTIONS });
   else await client.setup({ queues: { notified: { attempts: OPTIONS.attempts, onFailure: 'notify' } } });
 }
 
@@ -62,21 +62,40 @@ async function cancel(job) {
 
 /** This hook has undone nothing, so the retry keeps the history. */
 async function retryAfterNotification(job) {
-  await waitUntil(() => Object.keys(failures).length > 0);
+  await waitUntil(() => failures['pending hook']);
   const retried = await job.retry();
   await retried.send('approval', 'approved');
-  return [failures, await resultOf(retried)];
+  return [failures['pending hook'], await resultOf(retried)];
 }
 
-/** The retry runs both steps again, with new keys. */
+const checkVisa = step(() => Promise.reject(new NonRetryableError(effect('no visa'))), { name: 'checkVisa' });
+
+async function readFailure() {
+  await waitUntil(() => failures["hook after a step's error"]);
+  return failures["hook after a step's error"].at(-1);
+}
+
+const fare = client.once((trip) => effect(`fare to ${trip} in ${PHASE}`), { name: 'fare' });
+
+/** The retry runs both steps again, with new keys, and the `once` function too. */
 async function book(trip) {
   const reserve = step((what) => [effect(`reserve ${what} to ${trip} in ${PHASE}`), context().key], {
     name: 'reserve',
   });
+  await fare(trip);
   const reserved = await Promise.all([reserve('a seat'), reserve('a room')]);
   if (PHASE === 'resume') return reserved.map(([text, key]) => [text, REPORT.jobs[`keys to ${trip}`].includes(key)]);
   REPORT.jobs[`keys to ${trip}`] = reserved.map(([, key]) => key);
   throw new NonRetryableError('sold out');
+}
+
+const rent = step(() => effect('rent a car'), { name: PHASE === 'park' ? 'rent a car' : 'hire a car' });
+
+/** The history says that this step was defined outside the job, so the second worker knows that it lacks it. */
+async function cancelWithoutUndo(job) {
+  await cancel(job);
+  await waitUntil(async () => (await get(`/tasks/${job.id}`)).hook?.failed);
+  return 'is not undone';
 }
 
 const waitUndone = (job) => waitUntil(async () => (await get(`/tasks/${job.id}/steps`)).undone);
@@ -106,4 +125,18 @@ export default {
   'pending hook': scenario({ pause: approval, queue: 'notified', park: cancel, finish: retryAfterNotification }),
   [MIDWAY]: undone('Oslo', waitRefunding, startOverAfterRefusal),
   'finished undo hook': undone('Lima', waitUndone, startOver),
+  "hook after a step's error": scenario({
+    pause: checkVisa,
+    inStep: false,
+    queue: 'notified',
+    park: (job) => waitState(job, 'failed'),
+    finish: readFailure,
+  }),
+  'renamed step': scenario({
+    pause: async () => [await rent(), await approval()],
+    inStep: false,
+    queue: 'undone',
+    park: waitDelayed,
+    finish: cancelWithoutUndo,
+  }),
 };

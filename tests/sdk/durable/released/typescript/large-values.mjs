@@ -5,15 +5,15 @@ import { ask, receive, step } from 'runstate-cluster-sdk';
 import { answer } from './questions.mjs';
 import { act, effect, queue, scenario, stop, waitStopped } from './scenario.mjs';
 
-const PADDING = 'Zoë 😀 '.repeat(7_000); // over 64 KiB
+export const PADDING = 'Zoë 😀 '.repeat(7_000); // over 64 KiB
 // A user's data with the form of a reference.
 const LOOKALIKE = { '$runstate.message': { sha256: '0'.repeat(64), bytes: 1 } };
 const PAGES = 790; // of 11 KB, which fill half a history
 
-const digest = (value) => createHash('sha256').update(JSON.stringify(value)).digest('hex');
+export const digest = (value) => createHash('sha256').update(JSON.stringify(value)).digest('hex');
 
 const scan = (document) => effect(`scan ${document.replace(PADDING, '')}`) + PADDING;
-const scans = queue('scans', scan, { verb: 'agent' });
+export const scans = queue('scans', scan, { verb: 'agent' });
 const abstracts = queue('abstracts', (topic) => effect(`abstract of ${topic}`) + '.'.repeat(2_000));
 
 async function storedResults() {

@@ -70,7 +70,7 @@ async function provide(_, { headers, signal }) {
   return Response.json({ choices: [{ message: { content: text } }], usage });
 }
 
-const llm = new Meter('llm', { rpm: 100_000, runstate: client, fetch: provide });
+export const llm = new Meter('llm', { rpm: 100_000, runstate: client, fetch: provide });
 const scarce = new Meter('scarce', { rpm: 1, timeout: 0, runstate: client, fetch: provide });
 globalThis.fetch = provide;
 llm.instrument('http://provider.test/v1');

@@ -1,4 +1,4 @@
-// Durable jobs that one worker parks and another resumes: `program.mjs park|resume`.
+// Durable jobs that one worker parks and another resumes: `program.mjs park|resume|replay`.
 //
 // Later SDKs run a stored copy of this folder, so it uses only the public API. It follows the Python program.
 
@@ -9,20 +9,24 @@ import branches from './branches.mjs';
 import builds from './builds.mjs';
 import childRuns from './child-runs.mjs';
 import children from './children.mjs';
+import { exportJobs, replay } from './exports.mjs';
+import facts from './facts.mjs';
 import hooks, { defineHooks } from './hooks.mjs';
 import identity from './identity.mjs';
 import largeValues from './large-values.mjs';
 import models, { ask } from './models.mjs';
 import questions from './questions.mjs';
 import races from './races.mjs';
-import { act, client, IMPATIENT, PHASE, queue, REPORT } from './scenario.mjs';
+import { act, client, IMPATIENT, PATIENT, PHASE, queue, REPORT } from './scenario.mjs';
+import sends from './sends.mjs';
 import steps, { Blocked } from './steps.mjs';
 import streams from './streams.mjs';
 import subagents from './subagents.mjs';
+import values from './values.mjs';
 import waits from './waits.mjs';
 
 const MODULES = [models, steps, waits, children, subagents, identity, agents, questions, streams, largeValues];
-MODULES.push(races, branches, childRuns, hooks, builds);
+MODULES.push(races, branches, childRuns, hooks, builds, facts, values, sends);
 const SCENARIOS = Object.assign({}, ...MODULES);
 
 const inProgress = step(
@@ -36,7 +40,8 @@ const inProgress = step(
 
 async function handle(name) {
   const scenario = SCENARIOS[name];
-  REPORT.saw[name] = await scenario.before();
+  const seen = await scenario.before();
+  if (seen !== null) REPORT.saw[name] = seen;
   if (!scenario.inStep) return scenario.pause();
   return [await inProgress(name), await ask(`${name}: sum up`)];
 }
@@ -51,6 +56,7 @@ const QUEUES = {
   streams: queue('streams', handle, { verb: 'agent', pauseAfter: '100ms', stream: true }),
   'detailed streams': queue('detailed-streams', handle, { verb: 'agent', stream: { reasoning: true, tools: true } }),
   impatient: queue('impatient', handle, { verb: 'agent', ...IMPATIENT }),
+  patient: queue('patient', handle, { verb: 'agent', ...PATIENT }),
   kept: queue('kept', handle, { verb: 'agent', keepHistory: '7d' }),
   notified: queue('notified', handle, { verb: 'agent' }),
   undone: queue('undone', handle, { verb: 'agent' }),
@@ -72,6 +78,7 @@ async function park() {
       throw new Error(`'${name}' was not parked: ${JSON.stringify(await findJob(name).status())}`, { cause });
     }
   }
+  await exportJobs();
 }
 
 async function resume() {
@@ -90,6 +97,10 @@ async function resume() {
   }
 }
 
-await (PHASE === 'park' ? park() : resume());
+async function replayFiles() {
+  for (const file of await json(process.stdin)) REPORT.results[file] = await replay(file);
+}
+
+await { park, resume, replay: replayFiles }[PHASE]();
 const report = JSON.stringify(REPORT, (_, value) => (typeof value === 'bigint' ? `${value}n` : value));
 process.stdout.write(report, () => process.exit(0)); // like a crash, this returns no job

@@ -8,12 +8,15 @@ export const PHASE = process.argv[2];
 export const HANG_SECONDS = 120;
 export const REPORT = { jobs: {}, saw: {}, keys: {}, effects: [], results: {} };
 export const stopped = new Set(); // job IDs
-export const client = new Runstate({ run: 'released', timeout: HANG_SECONDS, payloadStore: 'payloads' });
+const payloadStore = PHASE === 'replay' ? undefined : 'payloads';
+export const client = new Runstate({ run: 'released', timeout: HANG_SECONDS, payloadStore });
 
 // With 2 attempts, the resumed jobs would run one at a time.
-export const OPTIONS = { attempts: 3, concurrency: 60, backoff: 0, lease: '10m' };
+export const OPTIONS = { attempts: 3, concurrency: 100, backoff: 0, lease: '10m' };
 export const REPLAY = { replayTimeout: HANG_SECONDS / 4 }; // so that a divergence is reported as one
 export const IMPATIENT = PHASE === 'park' ? { replayTimeout: 3 } : {}; // for a replay that is meant to be stuck
+// For one that only a note can get going again.
+export const PATIENT = { replayTimeout: 3 * HANG_SECONDS, ...IMPATIENT };
 const realFetch = fetch; // which models.mjs replaces
 
 export function queue(name, handler, { verb = 'queue', ...options } = {}) {

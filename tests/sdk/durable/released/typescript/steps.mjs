@@ -99,11 +99,28 @@ async function expectFinalError(job) {
   return { state, attempt };
 }
 
+/** The first attempt leaves a copy of the step's error, which is for readers, and a discarded model call. */
+function discardedRecords() {
+  async function upload() {
+    if (context().attempt === 1) {
+      await ask('name the upload');
+      throw new Error('a bad name');
+    }
+    return [await stop(), effect('upload')];
+  }
+  return step(upload, { name: 'upload' })();
+}
+
+async function describeSteps(job) {
+  return [await resultOf(job), (await job.steps()).map(({ kind, name, state }) => [kind, name, state])];
+}
+
 export default {
   'arguments and results': scenario({ before: argumentsAndResults }),
   'failed steps': scenario({ before: failedSteps }),
   'nested and parallel steps': scenario({ before: nestedAndParallelSteps }),
   'large step': scenario({ before: largeStep }),
+  'discarded records': scenario({ pause: discardedRecords, inStep: false, queue: 'kept', finish: describeSteps }),
   'nested key': scenario({ pause: stopInNestedStep }),
   'final error': approved({ pause: throwAfterApproval, inStep: false, finish: expectFinalError }),
 };

@@ -36,6 +36,14 @@ async function modelText() {
   return [...replies, await ask('last reply')];
 }
 
+/** The call asks for no stream, so its text appears only when the second worker returns it. */
+async function withheldText() {
+  const seen = await ask('draft to return');
+  await act('check the draft');
+  await stop();
+  return JSON.parse(seen.at(-1)).choices[0].message.content;
+}
+
 async function ownParts() {
   async function writeSummary(write) {
     write('Zoë 😀');
@@ -116,6 +124,7 @@ async function hiddenStep() {
 
 export default {
   'streamed replies': streamed(modelText),
+  'withheld text': streamed(withheldText),
   'streamed parts': streamed(ownParts),
   'unfinished streamed reply': streamed(unfinishedAnswer, { park: waitText }),
   'closed streamed reply': streamed(closedAnswer),
