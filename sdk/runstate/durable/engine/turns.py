@@ -258,10 +258,10 @@ def _end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) -
             f"did not repeat that call. {' '.join([cause, *hints])}"
         )
         return Restart(f"it did not repeat {describe(tail[0])}")
+    message = _divergence(call, awaited, " ".join([cause, *hints]), is_certain=is_certain)
     has_model_call = any(each.kind == "model" for each in store.history.records_with("key"))
     if not (has_model_call or cause == CHANGED_QUESTION):
-        hints.insert(0, NO_MODEL_CALL)
-    message = _divergence(call, awaited, " ".join([cause, *hints]), is_certain=is_certain)
+        message += f" {NO_MODEL_CALL}"
     may_hold_permits = call.made is not None and not is_certain and call.execution.check is None
     return DivergedError(f"{message} {HELD_PERMITS}" if may_hold_permits else message)
 

@@ -182,7 +182,7 @@ function endStuckReplay(routine: Routine, call: NotedCall | undefined): Error {
   }
   const hasModelCall = store.history.recordsWith('key').some(({ kind }) => kind === 'model');
   const hint = hasModelCall || cause === CHANGED_QUESTION ? '' : ` ${NO_MODEL_CALL}`;
-  const message = divergence(routine, awaited, cause + hint);
+  const message = divergence(routine, awaited, cause) + hint;
   return new DivergedError(call && !check ? `${message} ${HELD_PERMITS}` : message);
 }
 
