@@ -256,7 +256,7 @@ def _untaken_text(view: View, queue: Queue, message: Message) -> str:
     leased = islice(view.rows(MESSAGES).ordered(LEASED_IN_QUEUE, queue.id), RUNNING_MAX)
     running = [one for one in leased if one.through in message.path and effective_status(view, one).state == LEASED]
     formats = [one.worker_format or one.history_format or 0 for one in running]
-    if message.history_format and message.history_format > max(formats, default=0):
+    if formats and message.history_format and message.history_format > max(formats):
         return (
             "it has recorded steps, so it waits for a free worker whose queue has `durable=True` and whose SDK "
             f"supports history format {message.history_format}"

@@ -57,3 +57,8 @@ def test_capable_worker_that_is_busy_or_between_jobs_is_not_missing(driver, capa
     driver.do("messages.complete", **tickets.busy)
     driver.apply(advance_ms=29_000)
     assert tickets.reports() == ([], 29_000, None, "1 ready job is ahead of it")
+
+
+def test_job_that_has_just_become_ready_on_an_idle_queue_does_not_blame_a_format(driver):
+    *_, reason = Tickets(driver, None).reports()
+    assert "history format" not in reason
