@@ -142,7 +142,10 @@ def minor_units(flag: str, text: str, budget: Row) -> int:
         raise CommandError(f"{flag} {text}: the budget is in {currency}; leave out the $", EXIT_USAGE)
     minor = Fraction(text.removeprefix("$")) * 10**scale
     if minor.denominator != 1:
-        raise CommandError(f"{flag} {text}: the budget's limit has at most {scale} decimal places", EXIT_USAGE)
+        problem = (
+            f"the budget's limit has at most {scale} decimal places; round it, or use a budget with a larger scale"
+        )
+        raise CommandError(f"{flag} {text}: {problem}", EXIT_USAGE)
     if minor > MINOR_MAX:
         raise CommandError(f"{flag} {text}: must be at most {money(str(MINOR_MAX), budget)}", EXIT_USAGE)
     return int(minor)
