@@ -471,7 +471,7 @@ class Queue(Generic[I, R]):
 
         Raises:
             TaskFailedError: A job has failed and `need` is omitted, or too many failed or were rejected to reach it.
-                In a job, also instead of omitting one that a budget has refused, unless it has `fail_at_cap=False`.
+                In a job, also if a budget has refused one, unless a numeric `need` is met or `fail_at_cap` is False.
             TimeoutError: There were not enough results within `timeout`.
             StoppedError: The run ended first.
             ConfigError: `inputs` is a string, a mapping or a data frame, an input has no JSON form, or `need` is

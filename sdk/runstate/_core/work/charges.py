@@ -26,7 +26,7 @@ from runstate._core.values import money
 from runstate._core.work import call_tracking
 from runstate._core.work.job_context import JOB
 from runstate.config.units import Amount, check_count
-from runstate.errors import BudgetExceededError, ConfigError
+from runstate.errors import BudgetExceededError, ConfigError, TaskFailedError
 
 _reporting: ContextVar[Sequence[Bill]] = call_tracking.call_variable("runstate_reporting", ())
 _enclosing: ContextVar[Sequence[Bill]] = call_tracking.call_variable("runstate_bills", ())  # at any depth
@@ -237,6 +237,8 @@ def _report(kind: type[Bill], amount: Any, name: str | None, where: str) -> None
 
 # ---------------------------------------------------------------------- refusals
 
+Refusal = BudgetExceededError | TaskFailedError  # the latter if the budget has refused an awaited job
+
 
 @dataclass
 class Refusals:
@@ -247,15 +249,15 @@ class Refusals:
         by_budget: One of each budget.
     """
 
-    cap: BudgetExceededError | None = None
-    by_budget: dict[str, BudgetExceededError] = field(default_factory=dict)
+    cap: Refusal | None = None
+    by_budget: dict[str, Refusal] = field(default_factory=dict)
 
-    def add(self, error: BudgetExceededError, *, is_cap: bool) -> None:
+    def add(self, error: Refusal, *, is_cap: bool) -> None:
         self.by_budget[error.budget or ""] = error
         if is_cap and self.cap is None:
             self.cap = error
 
-    def quoted_in(self, data: object) -> BudgetExceededError | None:
+    def quoted_in(self, data: object) -> Refusal | None:
         """Return the refusal whose message some data quotes, or None. Agents escape and shorten such messages."""
         return next((error for error in self.by_budget.copy().values() if _excerpt(error) in _letters(data)), None)
 
@@ -270,8 +272,8 @@ _by_lease: WeakKeyDictionary[Lease, Refusals] = WeakKeyDictionary()
 ROUTINE_REFUSALS: ContextVar[Refusals | None] = call_tracking.call_variable("runstate_refusals", None)
 
 
-def note_refusal(error: BudgetExceededError, *, is_cap: bool) -> None:
-    """Note a refusal for the job, the routine and the `once` calls around the caller. Runs on the private loop."""
+def note_refusal(error: Refusal, *, is_cap: bool) -> None:
+    """Note a refusal for the job, the routine and the `once` calls around the caller."""
     kept = copy.copy(error)  # without the traceback, which would keep the agent's objects alive
     for lease in frame_leases.inherited_leases():
         _by_lease.setdefault(lease, Refusals()).add(kept, is_cap=is_cap)
@@ -288,7 +290,7 @@ def quotes_refused_key(data: object) -> bool:
     return _OF_A_KEY.search(str(data)) is not None
 
 
-def _excerpt(error: BudgetExceededError) -> str:
+def _excerpt(error: Refusal) -> str:
     """Return the letters by which a quotation is recognized. A deliberate fallback may well name the budget alone."""
     message = _letters(error.message)
     name = _letters(f"budget {error.budget or ''}")

@@ -108,6 +108,9 @@ class KeyRules(Protocol):
     @property
     def may_send_lossy_inputs(self) -> bool: ...
 
+    @property
+    def may_catch_refused_jobs(self) -> bool: ...
+
 
 class _CurrentKeyRules:
     """Those of a job without a history."""
@@ -116,6 +119,7 @@ class _CurrentKeyRules:
     keys_once_by_arguments = False
     shares_named_gathers = False
     may_send_lossy_inputs = False
+    may_catch_refused_jobs = False
 
 
 class JobContext:
@@ -233,6 +237,11 @@ class JobContext:
     def retry_fields(self) -> dict[str, Any]:
         """The request fields with which a retry passes on to another job."""
         return drop_none(retriedAt=self.delivery.message.get("retriedAt"))
+
+    @property
+    def inherits_refusals(self) -> bool:
+        """Whether a budget's refusal of another job counts as its own, once it has received that job's failure."""
+        return self.fails_at_cap and not self.origin.may_catch_refused_jobs
 
     def reopens_job(self, task: Mapping[str, Any]) -> bool:
         """Return whether an awaited job has failed, and is older than the retry for which this attempt works."""

@@ -102,6 +102,11 @@ class Origin:
         return self.format < 6
 
     @property
+    def may_catch_refused_jobs(self) -> bool:
+        """Whether it may go on after it has received the failure of a job that a budget has refused."""
+        return self.format < 6
+
+    @property
     def lacks_results(self) -> bool:
         """Whether a wait for a job may have returned without a record. All waits for a job then share one count."""
         return self.format < 5

@@ -17,6 +17,7 @@ from runstate._core.runtime import awaiters, clock
 from runstate._core.runtime.reporting import report_once
 from runstate._core.runtime.signals import AnyOf, Flag, call_in
 from runstate._core.session.session import Space
+from runstate._core.work.charges import Refusal, note_refusal
 from runstate._core.work.verdicts import classify
 from runstate.durable.engine import failures, gate, stored_values, turns
 from runstate.durable.engine.calls import DurableCall
@@ -60,6 +61,7 @@ class Child:
         queue_id: That of its queue, or "" if the handle does not know it yet.
         read: Returns at once.
         poll: Returns when the job has ended, or at the timeout.
+        refusal_of: Returns the budget's refusal that the caller inherits from an ending, or None.
         check: Raises NotFoundError if the caller's handle may not see a recorded ending, which can be another handle's.
     """
 
@@ -69,6 +71,7 @@ class Child:
     queue_id: str
     read: Callable[[float], Coroutine[Any, Any, Task]]
     poll: Callable[[float, JobWait], Coroutine[Any, Any, Task]]
+    refusal_of: Callable[[Task], Refusal | None]
     check: Callable[[], Coroutine[Any, Any, None]] | None = None
 
 
@@ -379,6 +382,9 @@ class _RecordedCall:
             results.note_miss(name, self._timed_number, self._call.began_at, clock.monotonic(), has_given_up=False)
         elif isinstance(found, RunstateError):
             results.record_error(self._name, self._number, exceptions.describe(found))
+        elif (refusal := self._child.refusal_of(found)) is not None:
+            # No call can follow this. With a record, a step that is just starting could make the failure final.
+            note_refusal(refusal, is_cap=True)
         else:
             results.record_ending(self._name, _ending_fields(self._store, self._child.id, found))
 

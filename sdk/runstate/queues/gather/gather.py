@@ -27,6 +27,7 @@ from runstate._core.runtime.signals import Signal
 from runstate._core.session.retry import retry_transient
 from runstate._core.session.session import Space
 from runstate._core.values import payloads
+from runstate._core.work.charges import note_refusal
 from runstate._core.work.job_context import JOB, job_in, until_attempt_ends
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import DurableCall
@@ -108,8 +109,18 @@ class GatherCall:
                 f"gather: not enough results within {seconds:g} s, {outcome}. "
                 "Check that a worker serves the queue, or raise timeout=."
             ) from error
-        caller = JOB.get()
-        return self.tally.outcome(fails_at_cap=caller is not None and caller.fails_at_cap)
+        return self._outcome()
+
+    def _outcome(self) -> list[Any]:
+        if (caller := JOB.get()) is None:
+            return self.tally.outcome(fails_at_cap=False)
+        fails_at_cap = caller.inherits_refusals if self.tally.aligned else caller.fails_at_cap
+        try:
+            return self.tally.outcome(fails_at_cap=fails_at_cap)
+        except TaskFailedError as error:
+            if error.details and caller.inherits_refusals:
+                note_refusal(error, is_cap=True)
+            raise
 
     async def _collect(self, tasks: Sequence[Mapping[str, Any]], until: float) -> None:
         """Send the jobs, and evaluate them until the call is decided. Then close the group."""
@@ -333,9 +344,6 @@ class Tally:
 
         Raises TaskFailedError if it has missed `need`, or would omit a job that it must not.
         """
-        if self.aligned:
-            outcomes = self._results | self._errors | self._rejections
-            return [outcomes[index] for index in range(self._total)]
         errors = list(self._errors.values())
         first = next((error for error in errors if error.details), errors[0] if errors else None)
         if self.is_missed:
@@ -344,13 +352,16 @@ class Tally:
             raise TaskFailedError(text, reason=why.reason, details=why.details) from first
         refused = [error for error in errors if error.details]
         if refused and fails_at_cap and self.need is None:
-            # A durable job would record the shortened list, and replay it after a top-up.
+            # A durable job would record the incomplete list, and replay it after a top-up.
             why = max(refused, key=lambda error: bool(error.details.get("exhausted")))
             text = (
                 f"gather: a budget refused {len(refused)} of {self._total} inputs, which fails the calling job. "
                 f"After a top-up, retry that job. The first error: {why}"
             )
             raise TaskFailedError(text, reason=why.reason, details=why.details) from why
+        if self.aligned:
+            outcomes = self._results | self._errors | self._rejections
+            return [outcomes[index] for index in range(self._total)]
         if first is not None and not self._may_omit:
             text = (
                 f"gather: {len(errors)} of {self._total} inputs failed. To go on without them, pass need= or "

@@ -30,7 +30,8 @@ from runstate._core.values import payloads
 from runstate._core.values.codec import MESSAGE_DATA, PLAIN, Codec
 from runstate._core.waits import deadlocks
 from runstate._core.waits.long_poll import AsyncEvents, BlockingEvents, poll_while
-from runstate._core.work.job_context import job_in, until_attempt_ends
+from runstate._core.work.charges import note_refusal
+from runstate._core.work.job_context import JOB, job_in, until_attempt_ends
 from runstate.config.units import Duration, check_count, parse_duration
 from runstate.durable.engine import stored_values
 from runstate.durable.engine.calls import run_blocking
@@ -496,11 +497,15 @@ class Job(Generic[R]):
         task: Task | None
         if (routine := ROUTINE.get()) is None:
             task = run_sync(self._wait(seconds)) if blocking else await run_async(self._wait(seconds))
+            if (refusal := _inherited_refusal(task)) is not None:
+                note_refusal(refusal, is_cap=True)
         else:
             latest_id = self.id
             check = None if self._within is None else partial(self._within.check_replay, self._space, latest_id)
             read = partial(self._wait, long_poll=False)
-            child = Child(self._space, self._first_id, latest_id, self._queue_id, read, self._wait, check)
+            child = Child(
+                self._space, self._first_id, latest_id, self._queue_id, read, self._wait, _inherited_refusal, check
+            )
             task = await ending_of(routine, child, seconds, blocking=blocking)
             self.id = latest_id if task is None else task["id"]  # as in a replay
         if task is None or _is_unfinished(task):
@@ -783,6 +788,18 @@ def _message(topic: str, data: Any, key: str | None, receiver: str) -> dict[str,
 
 def _is_unfinished(task: Task) -> bool:
     return task["state"] not in TERMINAL_STATES
+
+
+def _inherited_refusal(task: Task) -> TaskFailedError | None:
+    """Return the error that fails the calling job, even if it catches the failure of this one, or None."""
+    caller = JOB.get()
+    if caller is None or not caller.inherits_refusals or task["state"] != "FAILED" or "cause" not in task:
+        return None
+    text = (
+        f"a budget refused job {task['id']}, which fails the calling job. After a top-up, retry the calling job. "
+        f"The error: {failure_text(task)}"
+    )
+    return TaskFailedError(text, job_id=task["id"], reason=task.get("outcomeReason"), details=task["cause"])
 
 
 async def job_result(space: Space, codecs: JobCodecs, task: Task, signal: Signal | None = None) -> Any:

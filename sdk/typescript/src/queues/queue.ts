@@ -202,7 +202,7 @@ export interface Queue<I = unknown, R = unknown> {
    *
    * @returns The accepted results in input order. With `need` or `accept`, the array can be shorter than `inputs`.
    * @throws TaskFailedError A job has failed and `need` is omitted, or too many failed or were rejected to reach it. In a
-   *   job, also instead of omitting one that a budget has refused, unless it has `failAtCap: false`.
+   *   job, also if a budget has refused one, unless a numeric `need` is met or `failAtCap` is false.
    * @throws TimeoutError There were not enough results within `timeout`.
    * @throws ConflictError An earlier call with this `name` had another queue, other inputs or another `need`.
    */

@@ -1,10 +1,13 @@
 """What a gather makes of retries: of its cancelled or failed lead, after a top-up, and of its members."""
 
+from contextlib import suppress
+
 import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RunstateError, TaskFailedError
+from runstate.durable.history import upcast
 from tests.sdk.durable.scene import PATIENT, until, wait_for
 from tests.sdk.support.workers import serving
 
@@ -115,6 +118,7 @@ def test_the_retry_of_a_failed_lead_reaches_the_members_that_its_missed_need_can
 # ---------------------------------------------------------------------- a top-up
 
 TOPICS = ["demand", "prices", "rivals"]
+FORMAT_5 = upcast.Origin(5)
 
 
 def define_researchers(scene, **split):
@@ -145,7 +149,7 @@ def test_a_lead_that_fails_at_a_cap_has_all_results_after_a_top_up(scene, durabl
 
 @pytest.mark.parametrize(
     ("fail_at_cap", "options", "length"),
-    [(False, {"need": "all"}, 1), (True, {"need": 1}, 1), (True, {"return_exceptions": True}, 3)],
+    [(False, {"need": "all"}, 1), (True, {"need": 1}, 1), (False, {"return_exceptions": True}, 3)],
 )
 def test_a_lead_can_choose_to_go_on_without_refused_members(scene, fail_at_cap, options, length):
     async def lead():
@@ -153,6 +157,90 @@ def test_a_lead_can_choose_to_go_on_without_refused_members(scene, fail_at_cap, 
 
     researchers = define_researchers(scene, per="run")
     assert scene.run(lead, fail_at_cap=fail_at_cap) == length
+
+
+async def return_errors(researchers):
+    items = await researchers.agather(TOPICS, return_exceptions=True)
+    return [each for each in items if isinstance(each, str)]
+
+
+async def catch_missed_need(researchers):
+    with suppress(TaskFailedError):
+        return await researchers.agather(TOPICS, need=3)
+    return []
+
+
+async def catch_calls(researchers):
+    findings = []
+    for topic in TOPICS:
+        with suppress(TaskFailedError):
+            findings.append(await researchers.acall(topic))
+    return findings
+
+
+async def catch_results(researchers):
+    jobs = [await researchers.asend(topic) for topic in TOPICS]
+    findings = []
+    for job in jobs:
+        with suppress(TaskFailedError):
+            findings.append(await job.aresult())
+    return findings
+
+
+async def catch_in_a_step(researchers):
+    async def tool():
+        return await catch_results(researchers)
+
+    return await runstate.step(tool)()
+
+
+@pytest.mark.parametrize("collect", [return_errors, catch_missed_need, catch_calls, catch_results, catch_in_a_step])
+def test_a_lead_neither_acts_on_nor_keeps_the_refusal_of_a_sub_agent(scene, collect):
+    async def lead():
+        findings = await collect(researchers)
+        await scene.act(findings)
+        return findings
+
+    researchers = define_researchers(scene, per="run")
+    scene.start(lead)
+    with serving(scene.client):
+        with pytest.raises(TaskFailedError) as failure:
+            scene.job.result(HANG_SECONDS)
+        assert (failure.value.budget, failure.value.attempts) == (scene.name, 1)
+        scene.client.setup(budgets={scene.name: {"limit": "0.30", "per": "run"}}, update=True)  # for each topic once
+        assert scene.job.retry().result(HANG_SECONDS) == TOPICS
+    assert scene.effects == [TOPICS]
+
+
+@pytest.mark.parametrize("collect", [return_errors, catch_missed_need, catch_calls])
+def test_a_lead_without_a_history_fails_after_the_refusal_of_a_sub_agent(scene, collect):
+    researchers = define_researchers(scene, per="run")
+    assert scene.run(lambda: collect(researchers), **NOT_DURABLE).startswith("failed: ")
+    with pytest.raises(TaskFailedError) as failure:
+        scene.job.result()
+    assert failure.value.budget == scene.name
+
+
+def test_a_refusal_that_a_lead_has_gone_on_without_stays_in_its_history(scene):
+    async def lead():
+        findings = await catch_calls(researchers)
+        await runstate.areceive("ok")
+        return findings
+
+    researchers = define_researchers(scene, per="run")
+    scene.start(lead, fail_at_cap=False)
+    with serving(scene.client):
+        wait_until(scene.job, "delayed")
+    scene.deploy(lead)
+    scene.job.send("ok", True)
+    assert scene.finish() == TOPICS[:1]
+
+
+@pytest.mark.parametrize("collect", [return_errors, catch_calls])
+def test_a_lead_that_began_in_format_5_goes_on_without_a_refused_sub_agent(scene, monkeypatch, collect):
+    monkeypatch.setattr(upcast, "Origin", lambda *_: FORMAT_5)
+    researchers = define_researchers(scene, per="run")
+    assert scene.run(lambda: collect(researchers)) == TOPICS[:1]
 
 
 def test_a_lead_that_fails_at_a_cap_omits_other_failures(scene, agents):

@@ -1,9 +1,8 @@
 /** Wrapped functions and queue handlers call `context()` to get their run, attempt, key and abort signal. */
 
-import type { BudgetExceededError } from '../../errors.js';
 import { callStorage } from '../runtime/call-state.js';
 import type { CallTracker } from './call-tracking.js';
-import { Refusals, routineRefusals } from './refusals.js';
+import { type Refusal, Refusals, routineRefusals } from './refusals.js';
 
 /** The identity of a run. For a child run, `name` is only a label. */
 export interface RunInfo {
@@ -48,7 +47,7 @@ export function context(): RunContext | undefined {
 }
 
 /** Notes a budget's refusal for the job, the routine and the `once` calls around the caller. */
-export function noteRefusal(error: BudgetExceededError, { isCap }: { isCap: boolean }): void {
+export function noteRefusal(error: Refusal, { isCap }: { isCap: boolean }): void {
   for (let frame = contexts.getStore(); frame !== undefined; frame = frame.outer) {
     frame.call.refusals ??= new Refusals();
     frame.call.refusals.add(error, isCap);

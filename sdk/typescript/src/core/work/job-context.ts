@@ -84,7 +84,12 @@ export class JobContext {
   /** What the job's error should add if the handler's own error fails the attempt. */
   remedy: string | undefined;
   /** The rules under which the job began. They also apply to its unrecorded calls, such as those in `once`. */
-  origin = { keysSendsByInput: false, keysOnceByArguments: false, sharesNamedGathers: false };
+  origin = {
+    keysSendsByInput: false,
+    keysOnceByArguments: false,
+    sharesNamedGathers: false,
+    mayCatchRefusedJobs: false,
+  };
   readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;
@@ -130,6 +135,11 @@ export class JobContext {
 
   noteAcquired(resource: Resource): void {
     this.resources = [...this.resources.filter(({ ended }) => !ended), resource];
+  }
+
+  /** Whether a budget's refusal of another job counts as its own, once it has received that job's failure. */
+  get inheritsRefusals(): boolean {
+    return this.failsAtCap && !this.origin.mayCatchRefusedJobs;
   }
 
   get holdsResources(): boolean {

@@ -1,24 +1,27 @@
 /** Remembers the refusals of budgets during a job or a `once` call, whose agent may catch them and return a result. */
 
-import type { BudgetExceededError } from '../../errors.js';
+import type { RunstateError } from '../../errors.js';
 import { callStorage } from '../runtime/call-state.js';
 import { tryJson } from '../runtime/json.js';
 
 const OF_A_KEY = /budget [\\'"].{1,600}?\][\\'"]+ has [\d.]+ of /; // the cluster's message, maybe escaped
 const QUOTED_LETTERS = 4; // of a message after the budget's name: "has" and a digit, or the start of a key
 
+/** A `BudgetExceededError`, or a `TaskFailedError` if the budget has refused an awaited job. */
+export type Refusal = RunstateError & { budget: string | undefined; key: string | undefined };
+
 export class Refusals {
   /** The first for money that was spent, and not only reserved by other calls. */
-  cap: BudgetExceededError | undefined;
-  readonly #byBudget = new Map<string, BudgetExceededError>();
+  cap: Refusal | undefined;
+  readonly #byBudget = new Map<string, Refusal>();
 
-  add(error: BudgetExceededError, isCap: boolean): void {
+  add(error: Refusal, isCap: boolean): void {
     this.#byBudget.set(error.budget ?? '', error);
     if (isCap) this.cap ??= error;
   }
 
   /** Returns the refusal whose message some JSON data quotes. Agents escape and shorten such messages. */
-  quotedIn(data: unknown): BudgetExceededError | undefined {
+  quotedIn(data: unknown): Refusal | undefined {
     const text = letters(tryJson(() => data) ?? '');
     return [...this.#byBudget.values()].find((error) => text.includes(excerpt(error)));
   }
@@ -43,7 +46,7 @@ export function quotesRefusedKey(data: unknown): boolean {
 }
 
 /** Returns the letters by which a quotation is recognized. A deliberate fallback may well name the budget alone. */
-function excerpt(error: BudgetExceededError): string {
+function excerpt(error: Refusal): string {
   const message = letters(error.message);
   const name = letters(`budget ${error.budget ?? ''}`);
   const start = Math.max(message.indexOf(name), 0);

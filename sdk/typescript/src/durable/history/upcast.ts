@@ -80,6 +80,11 @@ export class Origin {
     return this.format < 6;
   }
 
+  /** Whether it may go on after it has received the failure of a job that a budget has refused. */
+  get mayCatchRefusedJobs(): boolean {
+    return this.format < 6;
+  }
+
   /** Whether a wait for a job may have returned without a record. All waits for a job then share one count. */
   get lacksResults(): boolean {
     return this.format < 5;

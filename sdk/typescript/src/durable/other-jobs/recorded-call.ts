@@ -6,6 +6,8 @@ import { toJson } from '../../core/runtime/json.js';
 import { LinkedController, whenAborted, withController } from '../../core/runtime/signals.js';
 import type { Space } from '../../core/session/space.js';
 import { isUnfinished, type Task } from '../../core/waits/tasks.js';
+import { noteRefusal } from '../../core/work/context.js';
+import type { Refusal } from '../../core/work/refusals.js';
 import { regions } from '../../core/work/regions.js';
 import { classify } from '../../core/work/verdicts.js';
 import { isRunstateError, LeaseLostError, NonRetryableError, NotFoundError, type RunstateError } from '../../errors.js';
@@ -40,6 +42,8 @@ export interface Child {
   read(signal: AbortSignal | undefined): Promise<Task>;
   /** Returns when the job has ended, or at the deadline of the wait. */
   poll(wait: JobWait, signal: AbortSignal): Promise<Task>;
+  /** Returns the budget's refusal that the caller inherits from an ending. */
+  refusalOf(task: Task): Refusal | undefined;
   /** Throws `NotFoundError` if the caller's handle may not see a recorded ending, which can be another handle's. */
   check?: (() => Promise<void>) | undefined;
 }
@@ -285,6 +289,9 @@ class RecordedCall {
     if (found === undefined) return this.#noteMiss(timeoutsOf(this.#name), this.#timedNumber, false);
     if (isRunstateError(found))
       return this.#writing(() => results.recordError(this.#name, this.#number, describe(found)));
+    const refusal = this.child.refusalOf(found);
+    // No call can follow this. With a record, a step that is just starting could make the failure final.
+    if (refusal) return noteRefusal(refusal, { isCap: true });
     const fields = endingFields(this.routine.execution.store, this.child.id, found);
     this.#writing(() => results.recordEnding(this.#name, fields));
   }

@@ -24,7 +24,7 @@ import { isReference, unescaped, unpack } from '../../core/values/payloads.js';
 import { waiting, type WaitTarget } from '../../core/waits/deadlocks.js';
 import { retryTransient } from '../../core/waits/long-poll.js';
 import type { Task } from '../../core/waits/tasks.js';
-import { isOwnSignal } from '../../core/work/context.js';
+import { isOwnSignal, noteRefusal } from '../../core/work/context.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../core/work/job-context.js';
 import { interruptible, regions } from '../../core/work/regions.js';
 import { traceSend } from '../../core/work/tracing.js';
@@ -320,27 +320,33 @@ class Tally {
     const { space, inputs, need } = this;
     const error = async ([index, job]: [number, Task]): Promise<TaskFailedError> =>
       taskFailed(space, await this.group.withDetails(job), inputs[index]);
-    if (this.options.returnExceptions) {
-      const items = new Map(this.#accepted);
-      for (const entry of this.#unusable) items.set(entry[0], await error(entry));
-      return inputs.map((_, index) => items.get(index));
-    }
+    const caller = currentJob();
+    const noted = (failure: TaskFailedError): TaskFailedError => {
+      if (failure.causeCode && caller?.inheritsRefusals) noteRefusal(failure, { isCap: true });
+      return failure;
+    };
     const failures = [...this.#unusable].filter(([, { state }]) => state !== 'SUCCEEDED');
     const first = failures.find(([, { state, cause }]) => state === 'FAILED' && cause) ?? failures[0];
     if (this.outcome === 'missed') {
       const cause = first && (await error(first));
       const why = cause?.message ?? 'too many results were not accepted';
       const message = `gather: failed to reach need ${need} (accepted so far: ${this.#accepted.size}): ${why}`;
-      throw new TaskFailedError(message, { reason: cause?.reason ?? why, details: cause?.details, cause });
+      throw noted(new TaskFailedError(message, { reason: cause?.reason ?? why, details: cause?.details, cause }));
     }
     const refused = failures.filter(([, { state, cause }]) => state === 'FAILED' && cause);
-    if (need === undefined && refused.length > 0 && currentJob()?.failsAtCap) {
-      // A durable job would record the shortened list, and replay it after a top-up.
+    const failsAtCap = this.options.returnExceptions ? caller?.inheritsRefusals : caller?.failsAtCap;
+    if (need === undefined && refused.length > 0 && failsAtCap) {
+      // A durable job would record the incomplete list, and replay it after a top-up.
       const cause = await error(refused.find(([, job]) => job.cause!.exhausted) ?? refused[0]!);
       const message =
         `gather: a budget refused ${refused.length} of ${inputs.length} inputs, which fails the calling job. ` +
         `After a top-up, retry that job. The first error: ${cause.message}`;
-      throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
+      throw noted(new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause }));
+    }
+    if (this.options.returnExceptions) {
+      const items = new Map(this.#accepted);
+      for (const entry of this.#unusable) items.set(entry[0], await error(entry));
+      return inputs.map((_, index) => items.get(index));
     }
     if (first !== undefined && this.options.need === undefined) {
       const cause = await error(first);

@@ -30,8 +30,8 @@ import {
   waitForTask,
   waitForUndo,
 } from '../../core/waits/tasks.js';
-import { isOwnSignal } from '../../core/work/context.js';
-import { callingJob, duringAttempt, waitingForQueue } from '../../core/work/job-context.js';
+import { isOwnSignal, noteRefusal } from '../../core/work/context.js';
+import { callingJob, currentJob, duringAttempt, waitingForQueue } from '../../core/work/job-context.js';
 import { interruptible } from '../../core/work/regions.js';
 import { writePrepared } from '../../durable/engine/stored-values.js';
 import { assemble, write } from '../../durable/history/job-file.js';
@@ -213,6 +213,7 @@ export class Job<R = unknown> {
         mailboxId: 'id' in this.#queue ? this.#queue.id : undefined,
         read: (signal) => retryTransient(space, () => read(signal), { until, signal }),
         poll: (wait, signal) => follow(signal, wait),
+        refusalOf: inheritedRefusal,
         check: this.#within && (() => this.#within!.checkReplay(latestId)),
       };
       const task = await endingOf(routine!, child, ms, signal);
@@ -227,6 +228,8 @@ export class Job<R = unknown> {
       if (routine) return routine.execution.store.storedValue(task.outcome) as R;
       return (await unpack(space, task.outcome, { signal })) as R;
     }
+    const refusal = routine ? undefined : inheritedRefusal(task);
+    if (refusal) noteRefusal(refusal, { isCap: true });
     const error = await jobError(space, task, signal, this.#within);
     // A durable job's replay does not send again, and must get the same error.
     if (task.id === this.#failedId && !routine) {
@@ -689,6 +692,15 @@ export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
     this.attempts = fields.attempts ?? 0;
     this.traceback = fields.traceback;
   }
+}
+
+/** Returns the error that fails the calling job, even if it catches the failure of this one. */
+function inheritedRefusal(task: Task): TaskFailedError | undefined {
+  if (!currentJob()?.inheritsRefusals || task.state !== 'FAILED' || !task.cause) return undefined;
+  const message =
+    `a budget refused job ${task.id}, which fails the calling job. After a top-up, retry the calling job. ` +
+    `The error: ${failureText(task)}`;
+  return new TaskFailedError(message, { jobId: task.id, reason: task.outcomeReason, details: task.cause });
 }
 
 /** Returns the error for a job that ended without a result. This may read its input from the payload store. */

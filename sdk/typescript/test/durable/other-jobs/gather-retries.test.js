@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
-import { context, NonRetryableError, receive, RetryLater, TaskFailedError } from 'runstate-cluster-sdk';
+import { context, NonRetryableError, receive, RetryLater, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { aborted, deferred, eventually, HANG_SECONDS } from '../../support/server.js';
 import { useTimings } from '../../support/timings.js';
 import { test } from '../scene.js';
@@ -135,8 +135,49 @@ describe('a lead with failAtCap', { concurrency: true }, () => {
   test('can choose to go on without refused members', async (scene) => {
     const researchers = defineResearchers(scene);
     const lead = async () => (await researchers.gather(TOPICS, { returnExceptions: true })).length;
-    assert.equal(await scene.run(lead, { failAtCap: true }), 3);
+    assert.equal(await scene.run(lead, { failAtCap: false }), 3);
   });
+
+  async function findingsOf(calls) {
+    const findings = [];
+    for (const call of calls) findings.push(await call().catch((error) => error));
+    return findings.filter((each) => typeof each === 'string');
+  }
+
+  async function catchResults(researchers) {
+    const jobs = [];
+    for (const topic of TOPICS) jobs.push(await researchers.send(topic));
+    return findingsOf(jobs.map((job) => () => job.result()));
+  }
+
+  const collectors = {
+    returnExceptions: async (researchers) =>
+      (await researchers.gather(TOPICS, { returnExceptions: true })).filter((each) => typeof each === 'string'),
+    'a missed need': (researchers) => researchers.gather(TOPICS, { need: 3 }).catch(() => []),
+    'a call': (researchers) => findingsOf(TOPICS.map((topic) => () => researchers(topic))),
+    result: catchResults,
+    'a step': (researchers) => step(() => catchResults(researchers), { name: 'tool' })(),
+  };
+
+  for (const [what, collect] of Object.entries(collectors)) {
+    test(`neither acts on nor keeps a refusal that it gets through ${what}`, async (scene) => {
+      const researchers = defineResearchers(scene);
+      const published = [];
+      const publish = step((findings) => published.push(findings), { name: 'publish' });
+      await serve(scene, async () => publish(await collect(researchers)));
+      await assert.rejects(result(scene), { budget: 'report', attempts: 1 });
+      await scene.rs.setup({ budgets: { report: { limit: '0.30', per: 'run' } }, update: true }); // for each topic once
+      await scene.job.retry();
+      await result(scene);
+      assert.deepEqual(published, [TOPICS]);
+    });
+
+    test(`fails without a history after a refusal that it gets through ${what}`, async (scene) => {
+      const researchers = defineResearchers(scene);
+      await serve(scene, () => collect(researchers), { durable: false });
+      await assert.rejects(result(scene), { budget: 'report' });
+    });
+  }
 
   test('differs from one without it, which omits them', async (scene) => {
     const researchers = defineResearchers(scene);
