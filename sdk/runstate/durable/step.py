@@ -147,6 +147,12 @@ def match(
     return {"key": key, **fields, **call.note_match(made, key, start, outcome)}, outcome
 
 
+def has_step(routine: Routine, identity: str) -> bool:
+    """Return whether a step with this identity would match a record if it started now."""
+    with routine.execution.store.lock:
+        return routine.replay.would_match(hash_args(["step", identity]))
+
+
 async def replay(call: DurableCall, *records: Record | None) -> None:
     """Return a call's records in their turns. If its caller has given up before, it must do so again."""
     await turns.play(call, *records)

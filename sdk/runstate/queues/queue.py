@@ -553,9 +553,8 @@ class Queue(Generic[I, R]):
                         ("unnamed gather", job.delivery.queue_id, self.name),
                     )
                 return await prepare(run, None, None).results_within(tasks, seconds)
-            identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]
             step = GatherStep(run, self.name, given, tasks, self.codecs, seconds, has_callbacks, prepare, self.job)
-            return await step.run(routine, identity)
+            return await step.run(routine, need, name, aligned=return_exceptions)
 
     def map(
         self,

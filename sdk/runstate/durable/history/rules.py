@@ -345,9 +345,9 @@ class Replay:
         outcome = start and self._history.outcome_of(start)
         return key, start, outcome if outcome and outcome.takes_turn and outcome not in self.doubted else None
 
-    def has_request(self, request: str) -> bool:
-        """Return whether a request that starts now would match a record by its hash."""
-        return f"{request}#{self._occurrences[request] + 1}" in self._by_key
+    def would_match(self, digest: str) -> bool:
+        """Return whether a call or a request that starts now would match a record by its hash."""
+        return f"{digest}#{self._occurrences[digest] + 1}" in self._by_key
 
     def match_request(self, request: str, conversations: Sequence[str], tools: Sequence[str]) -> Match:
         """Return the match of a request that starts now, given its hash and those of its conversation."""

@@ -102,6 +102,11 @@ class Origin:
         return self.format < 6
 
     @property
+    def keys_gathers_by_return_exceptions(self) -> bool:
+        """Whether that option may be part of the identity of a `gather`."""
+        return self.format < 6
+
+    @property
     def may_catch_refused_jobs(self) -> bool:
         """Whether it may go on after it has received the failure of a job that a budget has refused."""
         return self.format < 6

@@ -35,8 +35,8 @@ from runstate.durable.history import exceptions
 from runstate.durable.history.rules import STARTS
 from runstate.durable.other_jobs import job_waits
 from runstate.durable.state.routines import ROUTINE, JobWait, Routine, failing_job
-from runstate.durable.step import Step, run_step
-from runstate.errors import ConfigError, NonRetryableError, NotFoundError, TaskFailedError, TimeoutError
+from runstate.durable.step import Step, has_step, run_step
+from runstate.errors import ConfigError, DivergedError, NonRetryableError, NotFoundError, TaskFailedError, TimeoutError
 from runstate.queues.gather.gather_group import PAGE_SIZE, DeadlinePassedError, Group
 from runstate.queues.jobs.job import Job, JobCodecs, ajob_error, job_result
 from runstate.queues.jobs.job_status import Task
@@ -45,6 +45,7 @@ from runstate.runs.run import Run
 
 Need = int | Literal["all"]
 Progress = Callable[[int, int], object] | bool | None
+Items = list[dict[str, Any]]  # of a recorded outcome
 
 _BAR_WIDTH = 30  # characters
 
@@ -364,7 +365,7 @@ class Tally:
             return [outcomes[index] for index in range(self._total)]
         if first is not None and not self._may_omit:
             text = (
-                f"gather: {len(errors)} of {self._total} inputs failed. To go on without them, pass need= or "
+                f"gather: {len(errors)} of {self._total} inputs failed. To go on without them, pass need='all' or "
                 f"return_exceptions=True. The first error: {first}"
             )
             raise TaskFailedError(text, reason=first.reason, details=first.details) from first
@@ -382,6 +383,12 @@ def _draw_progress_bar(done: int, total: int) -> None:
         end = "\n" if done == total else ""
         sys.stderr.write(f"\r[{'#' * full}{'.' * (_BAR_WIDTH - full)}] {done}/{total}{end}")
         sys.stderr.flush()
+
+
+def _items_of(recorded: Any) -> Items:
+    """Return the items of a step's outcome, which is either those or a reference."""
+    items: Items = recorded if isinstance(recorded, list) else recorded["items"]
+    return items
 
 
 @dataclass
@@ -413,9 +420,9 @@ class GatherStep:
     def space(self) -> Space:
         return self.current.space
 
-    async def run(self, routine: Routine, identity: Sequence[Any]) -> list[Any]:
-        """Return the recorded results, after collecting them if there are none."""
-        digest = hash_args(["gather", identity])
+    async def run(self, routine: Routine, need: Need, name: str | None, *, aligned: bool) -> list[Any]:
+        """Return the recorded results, after collecting them if there are none. `aligned` is `return_exceptions`."""
+        digest = self._identity(routine, need, name, aligned=aligned)
         placement = place(routine, self.current, digest)
         step = Step(
             f"gather:{self.queue}",
@@ -426,10 +433,34 @@ class GatherStep:
             refer=lambda collected: self._refer(*collected),
         )
         recorded = await run_step(routine, step, blocking=False)
+        call = DurableCall(routine, blocking=False)
+        return await call.guard(self._restore(call, placement, recorded, aligned=aligned))
+
+    async def _restore(self, call: DurableCall, placement: Placement, recorded: Any, *, aligned: bool) -> list[Any]:
+        self._check_form(call, _items_of(recorded), aligned=aligned)
         if isinstance(recorded, list):
             return [self._decode(*each) for each in enumerate(recorded)]
-        call = DurableCall(routine, blocking=False)
-        return await call.guard(self._resolve(call, placement, recorded))
+        return await self._resolve(call, placement, recorded)
+
+    def _identity(self, routine: Routine, need: Need, name: str | None, *, aligned: bool) -> str:
+        """It ignores `return_exceptions`, so that a deploy can add that option for a job whose gather has failed."""
+        keys = [task["taskKey"] for task in self.tasks]
+        if aligned and routine.execution.store.origin.keys_gathers_by_return_exceptions:
+            with_option = hash_args(["gather", [keys, need, True, name]])
+            if has_step(routine, with_option):
+                return with_option
+        return hash_args(["gather", [keys, need, False, name]])
+
+    def _check_form(self, call: DurableCall, items: Items, *, aligned: bool) -> None:
+        """End the attempt if a change of `return_exceptions` would have given the caller another list."""
+        if aligned and len(items) < len(self.inputs):
+            change = "has omitted some inputs, but the call now has return_exceptions=True"
+        elif not aligned and any("error" in item for item in items):
+            change = "has returned errors, but the call no longer has return_exceptions=True"
+        else:
+            return
+        problem = f"the recorded gather of queue {self.queue!r} {change}. Keep the old call for this job."
+        raise call.interrupt(DivergedError(problem))
 
     async def _collect(self, name: str, run: Run) -> tuple[GatherCall, list[Any]]:
         routine = ROUTINE.get()
@@ -457,8 +488,7 @@ class GatherStep:
 
     async def _after_import(self, recorded: Any) -> Any:
         """Drop the IDs, which an import has changed."""
-        items = recorded if isinstance(recorded, list) else recorded["items"]
-        for item in (each for each in items if "error" in each):
+        for item in (each for each in _items_of(recorded) if "error" in each):
             if "properties" in item["error"]:  # as the TypeScript SDK describes an error
                 item["error"]["properties"].pop("jobId", None)
             else:

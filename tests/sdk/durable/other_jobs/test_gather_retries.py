@@ -248,6 +248,48 @@ def test_a_lead_that_fails_at_a_cap_omits_other_failures(scene, agents):
     assert scene.run(lambda: agents.queue.agather(["bug", "draft"], need="all")) == ["draft"]
 
 
+# ---------------------------------------------------------------------- a deploy that changes the options
+
+
+@pytest.mark.parametrize("origin", [upcast.Origin(), FORMAT_5], ids=["current format", "format 5"])
+@pytest.mark.parametrize(("options", "length"), [({"need": "all"}, 1), ({"return_exceptions": True}, 2)])
+def test_the_advice_of_a_failed_gather_works_for_its_job(scene, agents, monkeypatch, origin, options, length):
+    async def lead():
+        return len(await agents.queue.agather(["bug", "draft"], **options))
+
+    monkeypatch.setattr(upcast, "Origin", lambda *_: origin)
+    agents.failing.add("bug")
+    failure = scene.run(lambda: agents.queue.agather(["bug", "draft"]))
+    assert "pass need='all' or return_exceptions=True" in failure
+    scene.deploy(lead)
+    scene.job.retry()
+    assert scene.finish() == length
+    assert agents.started.count("draft") == 1
+
+
+@pytest.mark.parametrize(
+    ("topic", "before", "after", "outcome"),
+    [
+        ("notes", {}, {"return_exceptions": True}, "['notes', 'draft']"),
+        ("bug", {"need": "all"}, {"return_exceptions": True}, "but the call now has return_exceptions=True"),
+        ("bug", {"return_exceptions": True}, {"need": "all"}, "but the call no longer has return_exceptions=True"),
+    ],
+)
+def test_a_change_of_return_exceptions_replays_only_an_equal_list(scene, agents, topic, before, after, outcome):
+    async def lead(options):
+        items = await agents.queue.agather([topic, "draft"], **options)
+        await runstate.areceive("ok")
+        return str(items)
+
+    agents.failing.add("bug")
+    scene.start(lambda: lead(before), attempts=1)
+    scene.pause()
+    scene.deploy(lambda: lead(after), attempts=1)
+    scene.job.send("ok", True)
+    assert outcome in scene.finish()
+    assert len(agents.started) == 2
+
+
 # ---------------------------------------------------------------------- a retry of a member
 
 NOT_DURABLE = {"durable": False, "replay_timeout": None}

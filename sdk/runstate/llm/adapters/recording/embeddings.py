@@ -21,7 +21,7 @@ def is_step_embedding(routine: Routine, identity: Identity) -> bool:
     if routine.number == HANDLER or not identity.api.endswith("embeddings"):
         return False
     with routine.execution.store.lock:
-        return not routine.replay.has_request(identity.request)
+        return not routine.replay.would_match(identity.request)
 
 
 class EmbeddingCall:

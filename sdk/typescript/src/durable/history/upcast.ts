@@ -80,6 +80,11 @@ export class Origin {
     return this.format < 6;
   }
 
+  /** Whether that option may be part of the identity of a `gather`. */
+  get keysGathersByReturnExceptions(): boolean {
+    return this.format < 6;
+  }
+
   /** Whether it may go on after it has received the failure of a job that a budget has refused. */
   get mayCatchRefusedJobs(): boolean {
     return this.format < 6;

@@ -32,8 +32,8 @@ import { describe, type Description, rebuild } from '../../durable/history/excep
 import { isStart } from '../../durable/history/rules.js';
 import { evaluating, isLate, watchingOwnTimer, withJobWait } from '../../durable/other-jobs/job-waits.js';
 import { failingJob, type JobWait, type Routine, routines } from '../../durable/state/routines.js';
-import { runStep, type Step } from '../../durable/step.js';
-import { ConfigError, NonRetryableError, NotFoundError, TimeoutError } from '../../errors.js';
+import { hasStep, runStep, type Step } from '../../durable/step.js';
+import { ConfigError, DivergedError, NonRetryableError, NotFoundError, TimeoutError } from '../../errors.js';
 import { place, type Placement } from '../../runs/implicit-steps.js';
 import { currentRun, type Run } from '../../runs/run.js';
 import { Job, taskFailed, TaskFailedError } from '../jobs/job.js';
@@ -140,7 +140,9 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     signal: options.signal,
     queue: queue.name,
     keys,
-    identity: [keys, wanted, options.returnExceptions ?? false, name ?? null],
+    need: wanted,
+    name,
+    returnExceptions: options.returnExceptions ?? false,
     timeoutMs: ms,
     hasCallbacks: (accept ?? progress) !== undefined,
     collect: (run, defaultName, wait) =>
@@ -352,7 +354,7 @@ class Tally {
       const cause = await error(first);
       const message =
         `gather: ${failures.length} of ${inputs.length} inputs of queue '${this.queue.name}' failed. To go on without ` +
-        `them, pass need or returnExceptions. The first error: ${cause.message}`;
+        `them, pass need: 'all' or returnExceptions: true. The first error: ${cause.message}`;
       throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
     }
     return this.positions.map((index) => this.#accepted.get(index));
@@ -382,7 +384,9 @@ interface GatherCall {
   queue: string;
   /** The task key of each input. */
   keys: readonly string[];
-  identity: unknown[];
+  need: number | 'all';
+  name: string | undefined;
+  returnExceptions: boolean;
   timeoutMs: number;
   /** Whether it runs `accept` or `progress`. */
   hasCallbacks: boolean;
@@ -401,7 +405,7 @@ async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
   const { space, queue, timeoutMs, hasCallbacks } = call;
   const routine = routines.getStore();
   if (routine === undefined) return (await call.collect(call.run)).results;
-  const identity = hashArguments(['gather', call.identity]);
+  const identity = identityOf(routine, call);
   const placement = place(routine, call.run, identity, call.signal);
   const errors = [TaskFailedError];
   let isImported = false;
@@ -439,10 +443,30 @@ async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
   };
   return interruptible(async () => {
     const recorded = (await runStep(routine, step)) as Item[] | Reference;
+    checkForm(routine, call, Array.isArray(recorded) ? recorded : recorded.items);
     if (Array.isArray(recorded)) return recorded.map(decode);
     const items = resolveReference(routine, call, placement, recorded, isImported);
     return (await regions.getStore()!.track(items)).map(decode);
   });
+}
+
+/** It ignores `returnExceptions`, so that a deploy can add that option for a job whose gather has failed. */
+function identityOf(routine: Routine, { keys, need, name, returnExceptions }: GatherCall): string {
+  if (returnExceptions && routine.execution.store.origin.keysGathersByReturnExceptions) {
+    const withOption = hashArguments(['gather', [keys, need, true, name ?? null]]);
+    if (hasStep(routine, withOption)) return withOption;
+  }
+  return hashArguments(['gather', [keys, need, false, name ?? null]]);
+}
+
+/** Ends the attempt if a change of `returnExceptions` would have given the caller another list. */
+function checkForm(routine: Routine, { queue, keys, returnExceptions }: GatherCall, items: readonly object[]): void {
+  if (returnExceptions ? items.length === keys.length : !items.some((item) => 'error' in item)) return;
+  const change = returnExceptions
+    ? 'has omitted some inputs, but the call now has returnExceptions'
+    : 'has returned errors, but the call no longer has returnExceptions';
+  const problem = `the recorded gather of queue '${queue}' ${change}. Keep the old call for this job.`;
+  throw routine.interrupt(new DivergedError(problem));
 }
 
 /** Returns whether the callbacks have recorded calls left to repeat, of which none can still wait for something. */

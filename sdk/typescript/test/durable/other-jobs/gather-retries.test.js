@@ -192,6 +192,51 @@ describe('a lead with failAtCap', { concurrency: true }, () => {
   });
 });
 
+describe('a deploy that changes returnExceptions', { concurrency: true }, () => {
+  function defineWriters({ rs, effects }) {
+    return rs.queue('writers', (topic) => {
+      if (topic === 'bug') throw new NonRetryableError('a bug');
+      effects.push(topic);
+      return topic;
+    });
+  }
+
+  test('repairs the job whose gather has advised it', async (scene) => {
+    const writers = defineWriters(scene);
+    assert.match(await scene.run(() => writers.gather(['bug', 'draft'])), /pass need: 'all' or returnExceptions: true/);
+    scene.define(async () => (await writers.gather(['bug', 'draft'], { returnExceptions: true })).length);
+    await scene.job.retry();
+    assert.equal(await scene.finish(), 2);
+    assert.deepEqual(scene.effects, ['draft']);
+  });
+
+  for (const [what, topic, before, after, outcome] of [
+    ['replays a complete list', 'notes', {}, { returnExceptions: true }, /^notes,draft$/],
+    ['refuses a shortened list', 'bug', { need: 'all' }, { returnExceptions: true }, /now has returnExceptions/],
+    [
+      'refuses a list with errors',
+      'bug',
+      { returnExceptions: true },
+      { need: 'all' },
+      /no longer has returnExceptions/,
+    ],
+  ]) {
+    test(what, async (scene) => {
+      const writers = defineWriters(scene);
+      const lead = (options) => async () => {
+        const items = await writers.gather([topic, 'draft'], options);
+        await receive('ok');
+        return String(items);
+      };
+      await scene.start(lead(before), { attempts: 1 });
+      await scene.pause();
+      scene.define(lead(after), { attempts: 1 });
+      await scene.job.send('ok', true);
+      assert.match(await scene.finish(), outcome);
+    });
+  }
+});
+
 describe('a gather with a numeric need', { concurrency: true }, () => {
   /** Defines sources that return their names. `bug` fails until it is fixed, and `slow` runs until it is cancelled. */
   function defineSources({ rs }) {
