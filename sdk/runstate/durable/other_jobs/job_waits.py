@@ -207,15 +207,19 @@ class Pauser:
         if execution.settings.pause_seconds is None:
             if any(wait.blocked and wait.blocked.age_seconds >= HINT_SECONDS for wait in waits):
                 self._report("keeps its worker while it waits for other jobs. To free it, set pause_after=.")
-        elif self._only_waits(self._blocked(), execution.settings.pause_seconds):
-            await _let_branches_run(waits[0].routine)
-            if self._only_waits(self._blocked(), execution.settings.pause_seconds + SETTLE_SECONDS):
-                self._pause(self._blocked())
+        else:  # a stopping worker starts no more jobs, so the awaited ones may never end meanwhile
+            await self._pause_if_idle(0 if execution.stopping.is_set() else execution.settings.pause_seconds)
         if self._blocked() and clock.monotonic() >= self._polled_at + MESSAGE_POLL_SECONDS:
             self._polled_at = clock.monotonic()
             self._yield_to_failure()
             with suppress(RunstateError):  # the next poll tries again
                 await self._yield_to_messages()
+
+    async def _pause_if_idle(self, seconds: float) -> None:
+        if self._only_waits(waits := self._blocked(), seconds):
+            await _let_branches_run(waits[0].routine)
+            if self._only_waits(self._blocked(), seconds + SETTLE_SECONDS):
+                self._pause(self._blocked())
 
     def _blocked(self) -> list[JobWait]:
         return [wait for wait in list(self._execution.job_waits) if wait.blocked and not wait.released.is_set()]

@@ -327,6 +327,14 @@ def test_a_failed_answer_ends_the_attempt_during_a_gather(scene, agents, caplog,
     assert agents.started == ["slow"]
 
 
+def test_a_stopping_worker_pauses_a_lead_that_only_waits(scene):
+    unserved = scene.client.queue(f"{scene.name} unserved")
+    scene.start(lambda: unserved.agather(["slow"]), pause_after="1h")
+    with serving(scene.client, shutdown_timeout="1h"):
+        wait_for(unserved.jobs)
+    assert scene.job.status().state == "delayed"
+
+
 def test_a_shutdown_beside_a_step_that_waits_is_not_reported_as_an_error(scene, agents, caplog):
     async def delegate():
         return await agents.queue.agather(["slow"])

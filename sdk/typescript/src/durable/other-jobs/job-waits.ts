@@ -187,13 +187,15 @@ export class Pauser {
     // No code can read the results of a step that the handler has left behind.
     if (end.hasSucceeded) this.#blocked.forEach(({ released }) => released.abort());
     if (this.#blocked.length === 0) return;
-    if (settings.pauseMs === undefined) {
+    // A stopping worker starts no more jobs, so the awaited ones may never end meanwhile.
+    const pauseMs = settings.pauseMs !== undefined && settings.isStopping?.() ? 0 : settings.pauseMs;
+    if (pauseMs === undefined) {
       if (this.#blocked.some(({ since }) => now() >= since + timings.pauseHintMs)) {
         this.#warn('keeps its worker while it waits for other jobs. To free it, set pauseAfter.');
       }
-    } else if (this.#onlyWaits(settings.pauseMs)) {
+    } else if (this.#onlyWaits(pauseMs)) {
       await sleep(SETTLE_MS); // a branch that is between two calls also looks idle if the event loop was blocked
-      if (!this.#onlyWaits(settings.pauseMs + SETTLE_MS)) return;
+      if (!this.#onlyWaits(pauseMs + SETTLE_MS)) return;
       const obstacle = this.#findObstacle();
       if (obstacle !== undefined) this.#warn(`cannot pause, because ${obstacle}.`);
       else if (this.#blocked.every(({ isCleared }) => isCleared)) return this.#pause();

@@ -554,6 +554,19 @@ describe('a lead', { concurrency: true }, () => {
     }
   }
 
+  test('pauses at a shutdown, if it only waits', async (scene) => {
+    const unserved = scene.rs.queue('unserved');
+    const worker = await serve(
+      scene,
+      () => unserved.gather(['slow']),
+      { pauseAfter: '1h' },
+      { shutdownTimeout: HANG_SECONDS },
+    );
+    await eventually(async () => (await unserved.jobs()).length > 0);
+    await worker.stop();
+    assert.equal((await scene.job.status()).state, 'delayed');
+  });
+
   test('reports no error if a shutdown finds one of its steps waiting', async (scene) => {
     const { queue, ids, released } = subAgents(scene);
     const delegate = step(() => queue.gather(['slow']), { name: 'tool' });
