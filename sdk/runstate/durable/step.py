@@ -53,7 +53,7 @@ class Step:
         after_import: Corrects the JSON data of a result that has IDs, if an import has changed those.
         arguments: Those that identify it, by name.
         key: What identifies it in their place.
-        changes: Follows what happens to those arguments.
+        changes: Follows what happens to those arguments, and to its contexts.
         short_identity: Its identity without the fields that have their defaults.
         traits: Tell it from equal calls on other objects.
         is_pause: Returns whether an error only asks a framework to pause or to hand over.
@@ -107,9 +107,8 @@ async def replay_or_run(
     """Return the outcome of a step, and the error that it has just raised. `before_run` may refuse to run it."""
     made = Made("step", step.name, lambda: step.arguments)
     body, outcome = match(call, made, step.identity, traits=step.traits, short_identity=step.short_identity)
-    await replay(call, call.start, outcome)
+    await replay(call, call.start, outcome, on_outcome=partial(call.check_changes, lambda: _restore(step, outcome)))
     if outcome is not None:
-        _restore_arguments(call, step, outcome)
         return outcome, None
     before_run()
     if call.blocking:
@@ -141,6 +140,9 @@ def match(
         replay.guesses.note(digest, traits, start)
     if is_swapped:
         raise call.interrupt(DivergedError(_SWAPPED.format(name=made.name)))
+    if outcome is None:  # so no earlier try has got any further
+        for routine in call.routine.lineage():
+            _check_rerun(call, routine)
     fields: dict[str, Any] = {"traits": sorted(traits), "traitsAfter": call.store.last_loaded} if traits else {}
     if short != digest:
         fields["shortIdentity"] = short
@@ -153,18 +155,22 @@ def has_step(routine: Routine, identity: str) -> bool:
         return routine.replay.would_match(hash_args(["step", identity]))
 
 
-async def replay(call: DurableCall, *records: Record | None) -> None:
+async def replay(call: DurableCall, *records: Record | None, on_outcome: Callable[[], None] = lambda: None) -> None:
     """Return a call's records in their turns. If its caller has given up before, it must do so again."""
-    await turns.play(call, *records)
+    await turns.play(call, *records, on_outcome=on_outcome)
     if records[-1] is not None and call.gave_up_after is not None:
         await turns.outlast(call, call.gave_up_after)
 
 
-def _restore_arguments(call: DurableCall, step: Step, outcome: Record) -> None:
-    with call.store.lock:
-        lost = step.changes and step.changes.restore(outcome.body, call.routine.restored)
-    if lost:
-        raise call.interrupt(refuse_change(step.name, lost))
+def _restore(step: Step, outcome: Record | None) -> Exception | None:
+    lost = step.changes and outcome and step.changes.restore(outcome.body)
+    return refuse_change(step.name, lost) if lost else None
+
+
+def _check_rerun(call: DurableCall, routine: Routine) -> None:
+    check, routine.check_rerun = routine.check_rerun, None
+    if check is not None:
+        call.check_changes(check)
 
 
 # ------------------------------------------------------------------ running
@@ -172,12 +178,15 @@ def _restore_arguments(call: DurableCall, step: Step, outcome: Record) -> None:
 
 async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Record, Exception | None]:
     """Try a step that has passed the gate. Return its new outcome, and the error that it has raised."""
+    is_rerun = call.start is not None
     start = call.start or await _record_start(call, step, body)
     if step.is_obsolete is not None and await step.is_obsolete():
-        return await _end(call, start, {"value": "null"}), None
+        return await _end(call, step, start, {"value": "null"}), None
     key = step_key(call.store.id, start)
     for tries in itertools.count(1):
         routine = Routine(call.execution, call.routine, start.number, step.name, key, call.abandoned)
+        if is_rerun and tries == 1 and step.changes and step.changes.has_context:
+            routine.check_rerun = step.changes.check_rerun
         inner = DurableCall(routine, blocking=call.blocking)
         try:
             value = await run_function(inner, lambda: step.function(key))
@@ -328,7 +337,8 @@ async def _succeed(call: DurableCall, inner: DurableCall, step: Step, start: Rec
         body["types"] = types
     if step.refer is not None and not call.store.has_room_for(body):
         body = {"value": json.dumps(step.refer(value)), "isReference": True}
-    outcome = await _end(call, start, body | _describe_changes(call, step))
+    _check_rerun(call, inner.routine)
+    outcome = await _end(call, step, start, body)
     inner.routine.embeddings.discard()
     return outcome
 
@@ -392,12 +402,13 @@ async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record
     # A record cannot hold a group, so the member that decides stands for it.
     recorded = failures.verdict_on(call.execution, error).blamed if isinstance(error, ExceptionGroup) else error
     description = exceptions.describe(recorded, call.execution.secrets)
-    body = {"error": description, **_describe_changes(call, step)}
+    _check_rerun(call, inner.routine)
+    body: dict[str, Any] = {"error": description}
     if is_listed:  # the rebuilt error may lack the class that `non_retryable` lists
         body["listed"] = True
     # A Stop button ends the run, which a step can notice before its job has lost its lease.
     is_on_purpose = step.is_pause(error) or isinstance(error, StoppedError)
-    return await _end(call, start, body, logging.INFO if is_on_purpose else logging.WARNING)
+    return await _end(call, step, start, body, logging.INFO if is_on_purpose else logging.WARNING)
 
 
 def _describe_changes(call: DurableCall, step: Step) -> dict[str, Any]:
@@ -407,7 +418,16 @@ def _describe_changes(call: DurableCall, step: Step) -> dict[str, Any]:
     return fields
 
 
-async def _end(call: DurableCall, start: Record, body: dict[str, Any], level: int = logging.WARNING) -> Record:
+async def _end(
+    call: DurableCall, step: Step, start: Record, body: dict[str, Any], level: int = logging.WARNING
+) -> Record:
+    if step.changes and step.changes.has_context and not call.blocking:
+        # A replay restores the context after the callers of earlier outcomes have written to it.
+        while (ahead := call.routine.line.last(asyncio.get_running_loop())) and not call.execution.job.has_ended:
+            await call.wait(ahead)
     if call.abandoned_after is not None:
         body["abandonedAfter"] = call.abandoned_after
-    return await call.append("outcome", body, level, name=start.name, ends=start.number, failed="error" in body or None)
+    changes = partial(_describe_changes, call, step)
+    return await call.append(
+        "outcome", body, level, latest=changes, name=start.name, ends=start.number, failed="error" in body or None
+    )

@@ -5,14 +5,11 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-import itertools
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
-from functools import cache, partial
 from itertools import islice
-from types import SimpleNamespace
 from typing import Any, TypeVar, overload
 from uuid import UUID
 
@@ -32,7 +29,7 @@ from runstate.durable.engine.failures import try_other_version
 from runstate.durable.fake_routine import FakeRoutine, fake_routine
 from runstate.durable.history.rules import Traits
 from runstate.durable.state import builds
-from runstate.durable.state.changed_arguments import ChangedArguments
+from runstate.durable.state.changed_arguments import ChangedArguments, Part
 from runstate.durable.state.routines import ROUTINE, Routine
 from runstate.durable.step import Step, run_step
 from runstate.durable.waits import run_wait
@@ -54,10 +51,6 @@ MEMBERS_MAX = 64
 DEPTH_MAX = 2
 
 _known: weakref.WeakKeyDictionary[Routine, dict[int, tuple[weakref.ref[Any], Traits]]] = weakref.WeakKeyDictionary()
-
-VALUES_MAX = 10_000  # that are compared, nearest first
-
-_SCALARS = (str, bytes, int, float, type(None))
 
 
 @overload
@@ -104,8 +97,8 @@ def step(
     annotation. An exception is recorded with its class and those arguments and attributes that are JSON. The caller
     gets the restored form the first time too.
 
-    A replay also restores the lists and dictionaries that the step has changed in the arguments that identify it. Any
-    other change to those arguments fails the job.
+    A replay also restores what the step has changed in the arguments that identify it, and in the data of an agent
+    framework's context. A change that it cannot restore fails the job.
 
     A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency
     key. It has at most 39 characters.
@@ -186,7 +179,6 @@ class _Steps:
             with (
                 use_context(dataclasses.replace(outer, key=key), self._keys.name),
                 tracker.watching(outer.signal),
-                _warning_of_changes(self._keys.name, (*args, *kwargs.values())),
                 nullcontext() if self._streams else call_tracking.setting(UNSTREAMED, True),
                 call_tracking.RUNNING,
                 call_tracking.calling(self._function) as returned,
@@ -208,7 +200,7 @@ class _Steps:
             self._retry_delay,
             arguments=given,
             key=identity.removeprefix(f"{name}:") if self._keys.is_custom else None,
-            changes=ChangedArguments({name: each for name, each in given.items() if not frameworks.writable(each)}),
+            changes=self._changes(routine, (*args, *kwargs.values()), given),
             short_identity=self._keys.short_identity(given),
             traits=self._traits(routine, (*args, *kwargs.values()), given.values()),
             is_pause=frameworks.is_pause,
@@ -221,6 +213,18 @@ class _Steps:
             return self._codec.decode(data)
         except ValidationError as error:
             await self._refuse(routine, error)
+
+    def _changes(
+        self, routine: Routine | FakeRoutine, arguments: Iterable[object], given: dict[str, Any]
+    ) -> ChangedArguments | None:
+        if isinstance(routine, FakeRoutine):
+            return None
+        roots = {name: Part(each) for name, each in given.items() if not frameworks.writable(each)}
+        for argument in arguments:
+            for data in frameworks.writable(argument):
+                with suppress(AttributeError):  # it has no session, or a store that is not in memory
+                    roots[f"context.{data.path}".rstrip(".")] = _context_part(argument, data)
+        return ChangedArguments(self._keys.name, roots, routine.changes)
 
     def _traits(self, routine: Routine | FakeRoutine, arguments: Iterable[object], given: Iterable[object]) -> Traits:
         if self._keys.is_custom or isinstance(routine, FakeRoutine):
@@ -250,6 +254,14 @@ class _Steps:
 
     def _retry_delay(self, error: Exception, tries: int) -> float | None:
         return None if tries >= self._attempts or frameworks.is_control_flow(error) else self._backoff.delay(tries)
+
+
+def _context_part(context: object, data: frameworks.Data) -> Part:
+    found = data.find(context)
+    data.view(found)
+    value = getattr(found, data.shared) if data.shared else found
+    put = None if data.put is None else functools.partial(data.put, found)
+    return Part(value, in_context=True, view=functools.partial(data.view, found), put=put)
 
 
 # ------------------------------------------------------------------ traits
@@ -286,69 +298,6 @@ def _strings(root: object) -> Iterator[tuple[str, str]]:
         elif depth < DEPTH_MAX and not (issubclass(kind, type) or kind.__module__.startswith("runstate.")):
             members = list(islice((value if issubclass(kind, dict) else attributes(value)).items(), MEMBERS_MAX))
             pending += [(f"{path}.{name}", each, depth + 1) for name, each in members if isinstance(name, str)]
-
-
-# ------------------------------------------------------------------ changes to an agent's context
-#
-# A replay skips a step, so later tools would miss what the step has changed in its agent's context.
-
-
-@contextmanager
-def _warning_of_changes(step: str, arguments: Iterable[object]) -> Iterator[None]:
-    """Surround the function of a step, and warn if the data of a context among its arguments differs afterwards."""
-    watched = [(each, data, _watch(each, data)) for each in arguments for data in frameworks.writable(each)]
-    yield
-    for argument, data, has_changed in watched:
-        if has_changed():
-            report_once(
-                f"{frameworks.describe(argument, data)} has changed while step {step!r} ran. A replay skips the "
-                "step, so it loses a change that the step has made. Return the value from the step, and assign it in a "
-                "tool that calls the step."
-            )
-            return
-
-
-def _watch(argument: object, data: frameworks.Data) -> Callable[[], bool]:
-    """Return a function that tells whether a part of a context has changed since now."""
-    read: Callable[[], object] = partial(data.read, argument)
-    if data.is_copy:
-        read = cache(read)  # a value that the step adds or replaces is its own
-    before = _snapshot(read)
-    return lambda: before is not None and _snapshot(read) not in (before, None)
-
-
-def _snapshot(read: Callable[[], object]) -> list[object] | None:
-    """Return the plain data in a part of a context, breadth first, or None if it cannot be read.
-
-    Of a nested object such as a client, only the class counts. Its own state changes whenever it is used.
-    """
-    try:
-        root = read()
-        is_plain = isinstance(root, _SCALARS) or _members(root) is not None
-        values, found = [root if is_plain else _public(root)], list[object]()
-        for value in values:
-            members = _members(value) or ()
-            found.append(value if isinstance(value, _SCALARS) and value == value else type(value))  # NaN is unequal
-            values.extend(itertools.islice(members, VALUES_MAX - len(values)))
-    except Exception:  # another thread may be changing it
-        return None
-    return found
-
-
-def _members(value: Any) -> Iterable[object] | None:
-    if isinstance(value, dict):
-        return itertools.chain.from_iterable(value.items())
-    if isinstance(value, (list, tuple, set, frozenset)):
-        return value
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return [getattr(value, each.name, None) for each in dataclasses.fields(value) if not each.name.startswith("_")]
-    if isinstance(value, SimpleNamespace) or hasattr(type(value), "model_fields"):
-        return _public(value).values()
-    return None
-
-
-def _public(value: object) -> dict[str, object]:
-    return {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
 
 
 # ------------------------------------------------------------------ the job and its messages

@@ -2,13 +2,17 @@
 
 import asyncio
 import dataclasses
-from datetime import date
+import enum
+from collections import deque
+from datetime import UTC, date, datetime
+from decimal import Decimal
 
+import pydantic
 import pytest
 
 from runstate import RetryLater, step
 from runstate.durable.history.upcast import Origin
-from runstate.durable.state.changed_arguments import ChangedArguments
+from runstate.durable.state.changed_arguments import ChangedArguments, ChangeLog, Part
 from tests.sdk.durable.scene import until
 
 
@@ -17,6 +21,20 @@ class Order:
     number: int = 17
     status: str = "new"
     lines: list = dataclasses.field(default_factory=list)
+
+
+class Cabin(enum.Enum):
+    FIRST = "first"
+
+
+class Ticket(pydantic.BaseModel):
+    cabin: Cabin
+    price: Decimal = Decimal(0)
+    orders: list[Order] = []
+
+
+def watch(value):
+    return ChangedArguments("change", {"value": Part(value)}, ChangeLog("job"))
 
 
 def run_twice(scene, program):
@@ -34,9 +52,9 @@ def run_twice(scene, program):
 def replayed(make, change):
     """Return an argument after a change, another after its replay, and the path of a change that was lost."""
     first, second = make(), make()
-    live = ChangedArguments({"value": first})
+    live = watch(first)
     change(first)
-    return first, second, ChangedArguments({"value": second}).restore(live.describe(), {})
+    return first, second, watch(second).restore(live.describe())
 
 
 @pytest.mark.parametrize(
@@ -51,10 +69,21 @@ def replayed(make, change):
         (lambda: {1: "a", 2: "b"}, lambda cache: cache.update({3: cache.pop(1)})),
         (lambda: ({"rows": [{"amount": 1}]},), lambda args: args[0]["rows"][0].update(amount=2)),
         (Order, lambda order: order.lines.append("toner")),
+        (lambda: [Order()], lambda orders: setattr(orders[0], "status", "paid")),
+        (lambda: Ticket(cabin="first"), lambda ticket: setattr(ticket, "price", Decimal("0.10"))),
+        (lambda: {1, 2}, lambda seen: seen.symmetric_difference_update({2, 3})),
+        (
+            dict,
+            lambda days: days.update({(1, 2): date(2026, 3, 1), "at": datetime(2026, 3, 1, tzinfo=UTC), "id": b"\xff"}),
+        ),
+        (list, lambda tickets: tickets.append(Ticket(cabin="first", orders=[Order(lines=[{1}])]))),
     ],
-    ids=["filled", "sorted", "shortened", "other type", "typed items", "reordered", "integer keys", "nested", "field"],
+    ids=[
+        *("filled", "sorted", "shortened", "other type", "typed items", "reordered", "integer keys", "nested", "field"),
+        *("dataclass", "model", "set", "built-in types", "new records"),
+    ],
 )
-def test_a_replay_repeats_a_change_of_a_list_or_a_dictionary(make, change):
+def test_a_replay_repeats_a_change(make, change):
     first, second, lost = replayed(make, change)
     assert (repr(second), lost) == (repr(first), None)
 
@@ -71,23 +100,27 @@ def test_a_sorted_list_keeps_the_objects_of_its_caller():
     assert second["rows"][1] is second["largest"]
 
 
+def test_a_new_object_in_two_places_stays_one_object():
+    _, second, _ = replayed(dict, lambda value: value.update(orders=[order := Order()], last=order))
+    assert second["last"] is second["orders"][0]
+
+
 @pytest.mark.parametrize(
     ("make", "change", "path"),
     [
-        (Order, lambda order: setattr(order, "status", "paid"), "value.status"),
-        (lambda: [Order()], lambda orders: setattr(orders[0], "status", "paid"), "value[0].status"),
-        (set, lambda seen: seen.add(1), "value"),
-        (dict, lambda days: days.update(due=date(2026, 3, 1)), "value['due']"),
-        (list, lambda cycle: cycle.append([Order()]), "value[0]"),
+        (Order, lambda order: setattr(order, "status", object()), "value.status"),
+        (dict, lambda keys: keys.update(stripe=pydantic.SecretStr("sk")), "value['stripe']"),
+        (deque, lambda seen: seen.append(1), "value"),
+        (list, lambda cycle: (cycle.append(inner := []), inner.append(inner)), "value[0]"),
     ],
-    ids=["dataclass", "nested", "set", "new date", "new object"],
+    ids=["new object", "secret", "deque", "cycle"],
 )
 def test_any_other_change_is_named(make, change, path):
     assert replayed(make, change)[2] == path
 
 
 def test_a_step_that_only_reads_records_nothing():
-    assert ChangedArguments({"rows": [{"amount": 1}], "order": Order(), "seen": {1}}).describe() == {}
+    assert watch({"rows": [{"amount": 1}], "order": Order(), "seen": {1}}).describe() == {}
 
 
 def test_a_job_gets_the_changes_of_finished_and_of_failed_steps(scene):
@@ -116,10 +149,10 @@ def test_a_job_gets_the_changes_of_finished_and_of_failed_steps(scene):
 
 @step
 async def pay(order):
-    order.status = "paid"
+    order.status = object()
 
 
-def test_a_changed_object_fails_the_job_at_once(scene):
+def test_a_change_that_cannot_be_stored_fails_the_job_at_once(scene):
     async def program():
         await pay(Order())
         await scene.act("ship")
@@ -128,12 +161,12 @@ def test_a_changed_object_fails_the_job_at_once(scene):
     assert (scene.job.status().attempt, scene.effects) == (1, [])
 
 
-def test_an_object_that_changes_in_a_branch_fails_the_replay(scene):
+def test_such_a_change_in_a_branch_fails_the_replay(scene):
     result, seen = run_twice(scene, lambda: asyncio.gather(pay(Order(1)), pay(Order(2))))
     assert ("order.status has changed while step 'pay' ran" in result, len(seen)) == (True, 1)
 
 
-def test_a_job_of_an_earlier_format_may_change_an_object(scene, monkeypatch):
+def test_a_job_of_an_earlier_format_may_make_such_a_change(scene, monkeypatch):
     monkeypatch.setattr(Origin, "may_lose_changes", True)
     assert run_twice(scene, lambda: pay(Order())) == (None, [None, None])
 

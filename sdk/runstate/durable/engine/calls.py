@@ -128,16 +128,25 @@ class DurableCall:
                 self.routine.unmatched.append(Unmatched(made, digests))
         return {"parts": digests, "own": self.is_own}
 
-    async def append(self, kind: Kind, body: Mapping[str, Any], level: int = logging.WARNING, **fields: Any) -> Record:
+    async def append(
+        self,
+        kind: Kind,
+        body: Mapping[str, Any],
+        level: int = logging.WARNING,
+        *,
+        latest: Callable[[], Mapping[str, Any]] = dict,
+        **fields: Any,
+    ) -> Record:
         """Record something in the routine, and log it at `level` if it is a failure.
 
-        The write continues if the caller is cancelled.
+        `latest` returns more of the body, before any other thread can append. The write continues if the caller is
+        cancelled.
         """
         try:
             with self.store.lock:
                 self.routine.results.write()
                 self.routine.facts.write()
-                record, written = self.store.append(kind, self.routine.number, body, **fields)
+                record, written = self.store.append(kind, self.routine.number, {**body, **latest()}, **fields)
                 if self.routine.replay.awaited is not None:  # a step that has overtaken may free a permit now
                     self.execution.note_progress()
         except RunstateError as error:
@@ -166,6 +175,13 @@ class DurableCall:
         if record.ends and REDACTED in str(record.body):  # a header's name cannot prove that its value is no data
             error += f" (the handler gets {REDACTED} in place of a credential from a model request's headers or URL)"
         report(f"job {job_id}: {what} {record.name!r} (record {number}) failed: {error}", level=level)
+
+    def check_changes(self, check: Callable[[], Exception | None]) -> None:
+        """End the attempt if `check` finds that the replay has not restored the arguments of a step."""
+        with self.store.lock:
+            error = check()
+        if error is not None and not self.store.origin.may_lose_changes:
+            raise self.interrupt(error)
 
     async def hand_over(self, written: Flag | None = None, place: Place | None = None) -> None:
         """Wait until an outcome is written, and the code has had time to react to the one before it."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
@@ -52,13 +53,18 @@ STARTS_OVER = (
 NEEDS_OWN_BUILD = "give that code a RUNSTATE_BUILD of its own, and retry the job, which keeps its answers"
 
 
-async def play(call: DurableCall, *records: Record | None) -> None:
-    """Return each record in its turn. A cancelled caller's are skipped, or they would block the others."""
+async def play(call: DurableCall, *records: Record | None, on_outcome: Callable[[], None] = lambda: None) -> None:
+    """Return each record in its turn. A cancelled caller's are skipped, or they would block the others.
+
+    `on_outcome` runs before another thread gets its turn.
+    """
     left = [record for record in records if record is not None]
     outcome = left[-1] if left and left[-1].kind not in STARTS else None
     try:
         while left:
             await take_turn(call, left[0])
+            if left[0] is outcome:
+                on_outcome()
             call.routine.note_returned(left.pop(0))
     except asyncio.CancelledError:
         if outcome is not None and call.gave_up_after is None and call.made is not None:

@@ -89,7 +89,7 @@ def rebuild(description: Mapping[str, Any] | str) -> Exception:
     args = literals.pop("args", description["args"])
     for module, name in description["classes"]:
         with suppress(Exception):
-            kind = _find_class(module, name)
+            kind = find_class(module, name)
             if issubclass(kind, Exception):
                 error: Exception = kind.__new__(kind, *args)
                 error.args = tuple(args)
@@ -100,7 +100,7 @@ def rebuild(description: Mapping[str, Any] | str) -> Exception:
     return Exception(*args)
 
 
-def _find_class(module: str, name: str) -> Any:
+def find_class(module: str, name: str) -> Any:
     if module.startswith("runstate.") and name in _INTERNAL_CLASSES:
         return _INTERNAL_CLASSES[name]
     return reduce(lambda owner, part: vars(owner)[part], name.split("."), sys.modules[module])

@@ -26,7 +26,7 @@ from runstate.durable.history.facts import Embeddings, Facts
 from runstate.durable.history.rules import HANDLER, Record, Replay
 from runstate.durable.history.store import Store
 from runstate.durable.state.attempt_end import AttemptEnd, Pause, Phase
-from runstate.durable.state.changed_arguments import Restored
+from runstate.durable.state.changed_arguments import ChangeLog
 from runstate.durable.state.pacing import GiveUps, Line
 from runstate.durable.state.recorded_results import RecordedResults
 from runstate.durable.warnings import DateWatch, ToolWatch, explain_tools
@@ -290,7 +290,8 @@ class Routine:
         errors: The errors that its steps have raised in it, with their outcomes.
         error_at: When one of its calls has failed, by `clock.monotonic`, until that error has had time to end it.
         tools: Follows the tool calls of its responses.
-        restored: The changes of its steps' arguments that its replay has made.
+        changes: What its steps have changed in their arguments.
+        check_rerun: If its step was interrupted before, returns an error if it has now made a change twice.
         embeddings: Those that it has requested, if it is a step.
         model_calls: The number of its own model calls so far.
         stream_parts: The number of its `part` blocks so far, by name.
@@ -341,7 +342,8 @@ class Routine:
         self.errors: list[tuple[BaseException, Record]] = []
         self.error_at: float | None = None
         self.tools = execution.tools if parent is None else ToolWatch(execution.settings.repeatable_tools)
-        self.restored: Restored = {}
+        self.changes = ChangeLog(store.id)
+        self.check_rerun: Callable[[], Exception | None] | None = None
         self.embeddings = Embeddings(store, number)
         self.model_calls = 0
         self.stream_parts = Counter[str]()

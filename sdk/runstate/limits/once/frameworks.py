@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from operator import attrgetter
+from contextlib import suppress
+from operator import setitem
 from typing import Any, NamedTuple
 
 from runstate._core.identity.definitions import record_fields
@@ -20,21 +21,51 @@ class Data(NamedTuple):
     Attributes:
         path: The attributes that lead to it, or nothing if it is the context itself.
         view: Returns the plain data in it.
-        is_copy: Whether each call gets a shallow copy, so that only changes inside its values reach other tools.
+        put: If it is a store, sets one of its values, or removes it if given none.
+        shared: If each call has a store of its own, the attribute that those have in common.
     """
 
     path: str
     view: Callable[[Any], object] = lambda value: value
-    is_copy: bool = False
+    put: Callable[..., None] | None = None
+    shared: str = ""
+
+    def find(self, context: Any) -> object:
+        for name in filter(None, self.path.split(".")):
+            context = context[name] if type(context) is dict else getattr(context, name)
+        return context
 
     def read(self, context: object) -> object:
-        return self.view(attrgetter(self.path)(context) if self.path else context)
+        return self.view(self.find(context))
 
 
-def _workflow_state(store: Any) -> object:
+def _workflow_state(store: Any) -> Any:
     """Return the state in LlamaIndex's store. Its public methods are async, or fail on values that are not JSON."""
+    if store._storage._record is not None:
+        with suppress(StopIteration):  # in memory, it loads the state of an earlier run without waiting
+            store.ensure_seeded().send(None)
     state = store._storage._record.data
-    return [state, getattr(state, "_data", None)]  # an untyped state has its values in `_data`
+    return getattr(state, "_data", state)  # an untyped state has its values in `_data`
+
+
+def _put_workflow_state(store: Any, name: str, *value: object) -> None:
+    state = _workflow_state(store)
+    entries = state if isinstance(state, dict) else vars(state)
+    if value:
+        [entries[name]] = value
+    else:
+        entries.pop(name, None)
+
+
+def _put_agent_state(state: Any, name: str, *value: object) -> None:
+    (state.set if value else state.delete)(name, *value)
+
+
+def _watched_state(state: Any) -> object:
+    """ADK stores a change inside a value only if the tool has read that value."""
+    for name in state.to_dict():
+        state.get(name)
+    return state._value
 
 
 def _invocation_state(state: Mapping[str, object]) -> object:
@@ -43,13 +74,9 @@ def _invocation_state(state: Mapping[str, object]) -> object:
     return {name: each for name, each in state.items() if not (name in own or name.startswith("event_loop_"))}
 
 
-def _configurable(config: Mapping[str, Any]) -> object:
-    """Return the program's values in LangChain's config. LangGraph's own have names that begin with two underscores."""
-    return [each for name, each in config["configurable"].items() if not name.startswith("__")]
-
-
-def _values(mapping: Mapping[str, object]) -> object:
-    return list(mapping.values())
+def _delegated_usage(usage: object) -> object:
+    """Leave out what pydantic-ai counts while a parallel tool runs."""
+    return {name: each for name, each in vars(usage).items() if name != "tool_calls"}
 
 
 def _graph_state(state: object) -> object:
@@ -83,31 +110,27 @@ _CONTEXTS: dict[tuple[str, str], tuple[Data, ...]] = {
 _CONFIG = ("langchain_core", "RunnableConfig")
 # Only `step` leaves these out. Under `once`, that would share a result between the users whom they identify.
 _STEP_CONTEXTS: dict[tuple[str, str], tuple[Data, ...]] = {
-    ("workflows", "Context"): (Data("store", _workflow_state),),  # LlamaIndex
+    ("workflows", "Context"): (Data("store", _workflow_state, _put_workflow_state),),  # LlamaIndex
     ("strands", "ToolContext"): (
-        Data("agent.state", lambda state: state.get()),
+        Data("agent.state", lambda state: state.get(), _put_agent_state),
         Data("invocation_state", _invocation_state),
     ),
     ("agno", "RunContext"): (Data("session_state"), Data("dependencies")),
-    ("agent_framework", "FunctionInvocationContext"): (Data("session.state"), Data("kwargs", _values, is_copy=True)),
+    ("agent_framework", "FunctionInvocationContext"): (Data("session.state"), Data("kwargs")),
     ("haystack", "State"): (Data("data"),),
     ("autogen_core", "CancellationToken"): (),
     ("semantic_kernel", "Kernel"): (),
-    _CONFIG: (Data("", _configurable, is_copy=True),),
+    _CONFIG: (Data("configurable"),),
 }
 # These are part of a call's key, but that part is the same for every client of a server.
-_MCP_CONTEXTS = {
-    ("fastmcp", "Context"): (Data("lifespan_context"),),
-    ("mcp", "Context"): (Data("request_context.lifespan_context"),),
-}
-# What a tool may write to. ADK collects the changes of each call in `actions`.
+_MCP_CONTEXTS = {("fastmcp", "Context"), ("mcp", "Context")}
+# What a tool may write to. An MCP server's `lifespan_context` belongs to no job.
 _WRITABLE = {
     **{kind: parts[:1] for kind, parts in _CONTEXTS.items() if parts},
     **_STEP_CONTEXTS,
-    **_MCP_CONTEXTS,
-    ("pydantic_ai", "RunContext"): (Data("deps"), Data("usage.requests")),
-    ("google", "ReadonlyContext"): (Data("actions.state_delta"), Data("actions")),
-    ("semantic_kernel", "KernelArguments"): (Data("", _values, is_copy=True),),  # which is part of the key
+    ("pydantic_ai", "RunContext"): (Data("deps"), Data("usage", _delegated_usage)),
+    ("google", "ReadonlyContext"): (Data("actions"), Data("state", _watched_state, setitem, shared="_value")),
+    ("semantic_kernel", "KernelArguments"): (Data(""),),  # which is part of the key
 }
 # These pause or finish the agent, or hand over to another one.
 _PAUSES = {
@@ -159,12 +182,6 @@ def data_of(context: object) -> object:
 def writable(value: object) -> tuple[Data, ...]:
     """Return the parts through which a tool can change its agent's run, if it is given this value."""
     return next((_WRITABLE[each] for each in _classes(value) if each in _WRITABLE), ())
-
-
-def describe(context: object, data: Data) -> str:
-    """Return the name of a part of a context, as the program would write it."""
-    _, name = _classes(context)[0]
-    return f"{name}.{data.path}" if data.path else name
 
 
 def names_context(annotation: object) -> bool:

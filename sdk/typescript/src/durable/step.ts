@@ -5,6 +5,7 @@
  * gate, records its start, tries its function until that succeeds or may not be tried again, and records the outcome.
  */
 
+import { setImmediate } from 'node:timers/promises';
 import { hashArguments, WITH_TIMES } from '../core/identity/keys.js';
 import { sleep } from '../core/runtime/clock.js';
 import { NotJson, parse, stringify, toJson } from '../core/runtime/json.js';
@@ -52,8 +53,8 @@ export interface Step {
   parts?: Made['parts'];
   /** What identifies it in their place. */
   key?: string | undefined;
-  /** Follows what happens to those arguments. */
-  changes?: ChangedArguments;
+  /** Follows what happens to those arguments, and to its context. */
+  changes?: ChangedArguments | undefined;
   /** Tell it from equal calls on other objects. */
   traits?: Traits | undefined;
   /** Does the work, given its idempotency key. */
@@ -88,8 +89,8 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const { store } = routine.execution;
   // Another branch may have made the change. Only a replay can tell, in which that branch makes it again.
   const certain = failed || routine.hasBranches ? undefined : (body.lost as string[] | undefined)?.[0];
-  const lost = isReplayed ? step.changes?.restore(body, routine.restored) : certain;
-  if (lost !== undefined) throw routine.interrupt(refuseChange(step.name, lost));
+  const lost = isReplayed ? step.changes?.restore(body) : certain;
+  if (lost !== undefined) routine.refuseChanges(refuseChange(step.name, lost));
   if (!failed) {
     let result = resultOf(step, body, body.stored && store.storedValue(body.stored));
     if (step.afterImport && store.imported.has(number)) {
@@ -125,10 +126,17 @@ export async function replayOr(
     throw routine.interrupt(new DivergedError(problem));
   }
   replay.guesses.note(digest, traits, match.start);
+  if (!match.outcome) for (const each of routine.lineage) checkRerun(routine, each); // no earlier try has got any further
   const call = routine.noteCall(made, match.start);
   if (match.start) await play(routine, match.start, call);
   if (match.outcome) await play(routine, match.outcome, call);
   return match.outcome ?? live(routine, call, () => finish(match, call), match.start);
+}
+
+function checkRerun(caller: Routine, routine: Routine): void {
+  const error = routine.checkRerun?.();
+  routine.checkRerun = undefined;
+  caller.refuseChanges(error);
 }
 
 /** Returns whether a step with this identity would match a record if it started now. */
@@ -145,6 +153,7 @@ export async function finishStep(
   { key, start }: CallMatch,
   call: NotedCall,
 ): Promise<HistoryRecord> {
+  const isRerun = start !== undefined;
   const traits = step.traits?.size ? { traits: [...step.traits], traitsAfter: routine.execution.store.lastLoaded } : {};
   start ??= await routine.append(
     { kind: 'step', name: step.name },
@@ -161,16 +170,23 @@ export async function finishStep(
   );
   if (step.isObsolete)
     return routine.append({ kind: 'outcome', name: step.name, ends: start.number }, { value: 'null' });
-  return tryStep(routine, step, start, 1);
+  return tryStep(routine, step, start, 1, isRerun);
 }
 
 /** Makes one try, and then records the outcome or makes the next. */
-async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
+async function tryStep(
+  routine: Routine,
+  step: Step,
+  start: HistoryRecord,
+  tries: number,
+  isRerun = false,
+): Promise<HistoryRecord> {
   const { execution } = routine;
   // The attempt can end while the start is being recorded. A failure hook would then not wait for the step.
   if (execution.job.signal.aborted) throw routine.interrupt();
   const key = stepKey(execution.store.id, start);
   const inner = new Routine(execution, start.number, step.name, key, routine);
+  if (isRerun && step.changes?.hasContext) inner.checkRerun = () => step.changes?.checkRerun();
   const region = regions.getStore()!.child({ isStep: true });
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => runFunction(inner, () => step.run(key)))]);
@@ -189,7 +205,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     }
     if (belongsInStore(execution, body)) body = await storeResult(routine, step.name, body);
     if (step.refer && !execution.store.hasRoomFor(body)) body = { value: toJson(step.refer()), isReference: true };
-    const record = await routine.append(fields, { ...body, ...describeChanges(execution, step) });
+    const record = await end(routine, inner, step, fields, body);
     inner.embeddings.discard();
     return record;
   }
@@ -223,7 +239,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     if (unread) reportUnread(routine, start, unread);
     inner.state = 'failed';
     const body = { error: describe(error, step.errors, execution.secrets), listed: listed || undefined };
-    return routine.append({ ...fields, failed: true }, { ...body, ...describeChanges(execution, step) });
+    return end(routine, inner, step, { ...fields, failed: true }, body);
   }
 
   await region.drain();
@@ -377,7 +393,25 @@ export function resultOf({ errors }: Step, body: Body, data = parse(body.value a
   return body.isUndefined ? undefined : restoreValue(data, body.types, errors);
 }
 
-function describeChanges({ store }: Execution, step: Step): Body {
-  const { changes, lost } = step.changes?.describe() ?? {};
-  return { ...(changes && { changes }), ...(lost && !store.origin.mayLoseChanges && { lost }) };
+/** Records the outcome of a step, with its changes. `inner` has run its function. */
+async function end(
+  routine: Routine,
+  inner: Routine,
+  step: Step,
+  fields: Parameters<Routine['append']>[0],
+  body: Body,
+): Promise<HistoryRecord> {
+  const { store, job } = routine.execution;
+  checkRerun(routine, inner);
+  // A replay restores the context after the callers of earlier outcomes have written to it.
+  for (let last; step.changes?.hasContext && last !== store.flushed;) {
+    await (last = store.flushed);
+    await setImmediate();
+  }
+  const { changes, lost } = step.changes?.describe((text) => job.space.session.warnOnce(text)) ?? {};
+  return routine.append(fields, {
+    ...body,
+    ...(changes && { changes }),
+    ...(lost && !store.origin.mayLoseChanges && { lost }),
+  });
 }

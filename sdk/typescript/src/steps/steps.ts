@@ -14,7 +14,6 @@ import { checkKey, hashArguments, WITH_TIMES } from '../core/identity/keys.js';
 import { checkAttempts } from '../core/resources/declarations.js';
 import { isPlainObject } from '../core/runtime/json.js';
 import { describeError } from '../core/runtime/log.js';
-import type { Session } from '../core/session/session.js';
 import type { NotStorable } from '../core/values/payloads.js';
 import { type AnyFunction, CallTracker, registerWrapper } from '../core/work/call-tracking.js';
 import { contexts } from '../core/work/context.js';
@@ -23,7 +22,7 @@ import { fakeRoutine } from '../durable/fake-routine.js';
 import type { Traits } from '../durable/history/rules.js';
 import type { JobMessage } from '../durable/history/store.js';
 import { defineStep } from '../durable/state/builds.js';
-import { ChangedArguments } from '../durable/state/changed-arguments.js';
+import { ChangedArguments, type Part } from '../durable/state/changed-arguments.js';
 import { type Routine, routines } from '../durable/state/routines.js';
 import { hasStep, runStep } from '../durable/step.js';
 import { runWait } from '../durable/waits.js';
@@ -47,7 +46,6 @@ const DEPTH_MAX = 2;
 
 const known = new WeakMap<Routine, WeakMap<object, string[]>>();
 
-const VALUES_MAX = 10_000; // that are compared, nearest first
 /** The paths of the properties that mark a framework's context, and of those that have the program's data. */
 const CONTEXTS: readonly { marks: string[]; data: string[] }[] = [
   { marks: ['isToolApproved'], data: ['context'] }, // the Agents SDK
@@ -55,18 +53,25 @@ const CONTEXTS: readonly { marks: string[]; data: string[] }[] = [
   { marks: ['configurable'], data: ['context', 'configurable'] }, // LangGraph
   { marks: ['toolCallId'], data: ['experimental_context', 'context'] }, // AI SDK 6 and 7
   { marks: ['requestContext.get', 'requestContext.entries'], data: ['requestContext', 'workflow.state'] }, // Mastra
-  { marks: ['invocationContext', 'actions.stateDelta'], data: ['actions'] }, // ADK collects a call's changes there
+  { marks: ['invocationContext', 'actions.stateDelta'], data: ['actions', 'state'] }, // ADK
   { marks: ['toolUse', 'agent.appState.getAll'], data: ['agent.appState', 'invocationState'] }, // Strands
   { marks: ['requestId', 'sendNotification', 'sendRequest'], data: [] }, // MCP 1
   { marks: ['mcpReq.signal'], data: [] }, // MCP 2
 ];
-/** Returns the program's data in a store that hides it, or that the framework also writes to. */
-const VIEWS: Readonly<Record<string, (store: unknown) => unknown>> = {
-  requestContext: (store) => [...(store as Map<string, unknown>).entries()].filter(([key]) => !/^_*mastra/i.test(key)),
-  'agent.appState': (store) => (store as { getAll(): unknown }).getAll(),
+/** The stores that hide the program's data, or that the framework also writes to. */
+const STORES: Readonly<Record<string, (store: Store) => Partial<Part>>> = {
+  requestContext: (store) => ({
+    view: () => Object.fromEntries([...store.entries()].filter(([key]) => !/^_*mastra/i.test(key))),
+    put: putIn(store),
+  }),
+  'agent.appState': (store) => ({ view: () => store.getAll(), put: putIn(store) }),
+  // Each call of ADK has a store of its own around the same object.
+  state: (store) => ({ value: store.value, view: () => store.value, put: putIn(store) }),
 };
 /** The start of a function with at most one parameter: a name, or a flat pattern without defaults. */
 const ONE_PARAMETER = /^(async\s+)?([\w$]+\s*=>|(function\s+)?[\w$]*\s*\(\s*([\w$]*|\{[\w$\s,:]*\})[\s,]*\))/;
+
+type Store = Map<string, unknown> & { getAll(): unknown; value: unknown };
 
 export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]> {
   /** The name in the history. */
@@ -164,12 +169,17 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
     }
     const own = (): Promise<unknown> => call.invoke(fn, receiver, args);
     const work = stream ? own : () => unstreamed.run(true, own);
-    const invoke = routine ? () => warningOfChanges(routine.execution.job.space.session, name, args, work) : work;
     const run = (key: string): Promise<unknown> =>
-      contexts.run({ context: { ...outer.context, key }, call, outer }, invoke);
+      contexts.run({ context: { ...outer.context, key }, call, outer }, work);
     const parts = key ? undefined : () => partsOf(given);
-    const traits = routine && !key ? traitsIn(routine, [receiver, ...dataOf(args[1])]) : undefined;
-    const changes = new ChangedArguments(isContext(given[1]) ? given.slice(0, 1) : given);
+    const data = routine ? dataOf(args[1]) : [];
+    const traits =
+      routine && !key ? traitsIn(routine, [receiver, ...data.map(([, part]) => part.view?.())]) : undefined;
+    const roots = (isContext(given[1]) ? given.slice(0, 1) : given).map((value, at): [string, Part] => [
+      `arguments[${at}]`,
+      { value },
+    ]);
+    const changes = routine && new ChangedArguments(name, [...roots, ...data], routine.changes);
     const one = { name, identity: `${name}:${id}`, parts, key: key && id, changes, traits, run, errors, retryDelayMs };
     return routine ? runStep(routine, one) : fake!.runStep(one);
   };
@@ -228,7 +238,7 @@ function* stringsIn(root: unknown): Generator<[string, string]> {
 
 // ------------------------------------------------------------------ the context of an agent framework
 //
-// A framework passes a context to a tool after its input. That identifies no step, and must not change in one.
+// A framework passes a context to a tool after its input. That identifies no step.
 
 /**
  * Returns the arguments that identify a step's call, and their hash. Throws `ConfigError`.
@@ -267,55 +277,17 @@ function isContext(value: unknown): boolean {
   return dataPaths(value) !== undefined;
 }
 
-/** Returns the program's data in a framework's context, or nothing for any other value. */
-function dataOf(context: unknown): unknown[] {
-  return (dataPaths(context) ?? []).map((path) => readData(context, path));
+/** Returns the program's data in a framework's context by name, or nothing for any other value. */
+function dataOf(context: unknown): [string, Part][] {
+  return (dataPaths(context) ?? []).map((path) => {
+    const value = follow(context, path.split('.'));
+    const store = isObject(value) ? STORES[path]?.(value as Store) : undefined;
+    return [`context.${path}`, { value, inContext: true, view: () => value, ...store }];
+  });
 }
 
-/** Runs the function of a step, and warns if the data of its context differs afterwards. */
-async function warningOfChanges<T>(
-  session: Session,
-  step: string,
-  [, context]: unknown[],
-  run: () => Promise<T>,
-): Promise<T> {
-  const read = (path: string): unknown[] => snapshot(readData(context, path));
-  const watched = (dataPaths(context) ?? []).map((path) => [path, read(path)] as const);
-  const result = await run();
-  for (const [path, before] of watched) {
-    const after = read(path);
-    if (before.length === after.length && before.every((value, at) => Object.is(value, after[at]))) continue;
-    session.warnOnce(
-      `the agent's ${path} has changed while step '${step}' ran. A replay skips the step, so it loses a change that ` +
-        'the step has made. Return the value from the step, and assign it in a tool that calls the step.',
-    );
-  }
-  return result;
-}
-
-/** Returns the plain data in a value, breadth first. The state of a nested object, such as a client, changes with each use. */
-function snapshot(root: unknown): unknown[] {
-  const values = [root];
-  for (const [at, value] of values.entries()) {
-    if (!isObject(value)) continue;
-    values[at] = Object.getPrototypeOf(value);
-    for (const member of membersOf(value, at === 0)) if (values.push(member) > VALUES_MAX) return values.slice(0, at);
-  }
-  return values;
-}
-
-function* membersOf(value: object, isRoot: boolean): Generator<unknown> {
-  if (Array.isArray(value) || value instanceof Set || value instanceof Map) yield* value as Iterable<unknown>;
-  else if (isRoot || isPlainObject(value)) {
-    for (const [name, each] of Object.entries(Object.getOwnPropertyDescriptors(value))) {
-      if (!name.startsWith('_')) yield* [name, each.value]; // a getter may return a new value every time
-    }
-  }
-}
-
-function readData(context: unknown, path: string): unknown {
-  const data = follow(context, path.split('.'));
-  return VIEWS[path]?.(data) ?? data;
+function putIn(store: Store): NonNullable<Part['put']> {
+  return (key, value) => void (value === undefined ? store.delete(key) : store.set(key, value));
 }
 
 /** Returns the paths of the program's data in a framework's context, or `undefined` for any other value. */

@@ -3,15 +3,17 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { RetryLater, step } from 'runstate-cluster-sdk';
-import { ChangedArguments } from '../../dist/durable/state/changed-arguments.js';
+import { ChangedArguments, ChangeLog } from '../../dist/durable/state/changed-arguments.js';
 import { test } from './scene.js';
+
+const watch = (value) => new ChangedArguments('change', [['arguments[0]', { value }]], new ChangeLog('job'));
 
 /** Returns an argument after a change, another after its replay, and the path of a change that was lost. */
 function replayed(value, change) {
   const [first, second] = [structuredClone(value), structuredClone(value)];
-  const live = new ChangedArguments([first]);
+  const live = watch(first);
   change(first);
-  return { first, second, lost: new ChangedArguments([second]).restore(live.describe(), new WeakMap()) };
+  return { first, second, lost: watch(second).restore(live.describe()) };
 }
 
 describe('a step that changes its arguments', { concurrency: true }, () => {
@@ -22,6 +24,7 @@ describe('a step that changes its arguments', { concurrency: true }, () => {
       [[3, 1, 2], (numbers) => numbers.splice(0, 2)],
       [{ a: 1, b: 2 }, (cache) => delete cache.a && (cache.a = 1)],
       [{ rows: [{ amount: 1 }] }, ({ rows }) => (rows[0].amount = 2)],
+      [{}, (order) => (order.seats = new Map([[12, new Set(['A'])]]))],
     ]) {
       const { first, second, lost } = replayed(value, change);
       assert.deepEqual([Object.entries(second), lost], [Object.entries(first), undefined], String(change));
@@ -34,8 +37,13 @@ describe('a step that changes its arguments', { concurrency: true }, () => {
     assert.equal(second.rows[1], second.largest);
   });
 
+  it('keeps a new object in two places one object', () => {
+    const { second } = replayed({}, (value) => (value.orders = [(value.last = {})]));
+    assert.equal(second.last, second.orders[0]);
+  });
+
   it('has any other change named', () => {
-    assert.equal(replayed({}, (order) => (order.due = new Set())).lost, 'arguments[0]["due"]');
+    assert.equal(replayed({}, (order) => (order.due = new WeakSet())).lost, 'arguments[0]["due"]');
     assert.equal(replayed([1, 2], (numbers) => (numbers[0] = undefined)).lost, 'arguments[0][0]');
   });
 
@@ -63,7 +71,7 @@ describe('a step that changes its arguments', { concurrency: true }, () => {
     assert.deepEqual(await s.runTwice(program), payment);
   });
 
-  const pay = step((order) => void (order.receipts = new Map()), { name: 'pay' });
+  const pay = step((order) => void (order.receipts = new WeakMap()), { name: 'pay' });
 
   it('loses the change of a date in place', () => {
     assert.equal(replayed({ due: new Date(0) }, ({ due }) => due.setTime(1)).lost, 'arguments[0]["due"]');

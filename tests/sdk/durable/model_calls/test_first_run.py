@@ -1,11 +1,9 @@
 """The first run reports what a replay would get wrong."""
 
-import asyncio
 import dataclasses
 import json
 import logging
 import os
-import threading
 from types import SimpleNamespace
 
 import httpx2
@@ -19,6 +17,7 @@ from runstate.durable.history.upcast import Origin
 from runstate.limits.once.call_keys import KeyMaker
 from runstate.llm.adapters.recording.recorded_form import identify
 from tests.sdk.durable.scene import opening
+from tests.sdk.durable.test_changed_arguments import run_twice
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.workers import serving
 
@@ -154,66 +153,8 @@ def framework_context(package, name, **attributes):
     return type(name, (SimpleNamespace,), {"__module__": package})(**attributes)
 
 
-@dataclasses.dataclass
-class Booking:
-    seats: list = dataclasses.field(default_factory=list)
-    client: object = dataclasses.field(default_factory=threading.Event)
-    share: float = float("nan")
-    _cache: dict = dataclasses.field(default_factory=dict)
-
-
 class Plain:
     seat = None
-
-
-@pytest.mark.parametrize(
-    ("data", "change", "is_reported"),
-    [
-        (dict, lambda data: data.update(seat="12A"), True),
-        (Booking, lambda data: data.seats.append("12A"), True),
-        (Plain, lambda data: setattr(data, "seat", "12A"), True),
-        (Booking, lambda data: None, False),
-        (Booking, lambda data: data.client.set(), False),
-        (Booking, lambda data: data._cache.update(seat="12A"), False),
-    ],
-    ids=["dict", "nested", "plain object", "unchanged", "used client", "private"],
-)
-def test_a_step_that_changes_its_context_is_reported_once(scene, warned, data, change, is_reported):
-    @step
-    async def hold_seat(ctx):
-        change(ctx.context)
-
-    async def program():
-        for _ in range(2):
-            await hold_seat(framework_context("agents", "RunContextWrapper", context=data()))
-
-    assert scene.run(program) is None
-    expected = ["RunContextWrapper.context has changed while step 'hold_seat' ran"] * is_reported
-    assert [text.split(". ")[0] for text in warned()] == expected
-
-
-def test_the_usage_of_pydantic_ai_and_the_actions_of_adk_count_as_context(scene, warned):
-    run = framework_context("pydantic_ai", "RunContext", deps=None, usage=SimpleNamespace(requests=1, tool_calls=0))
-    adk = framework_context("google.adk", "ReadonlyContext", state=object(), actions=SimpleNamespace(state_delta={}))
-
-    @step
-    def tool(ctx, change):
-        {
-            "count": lambda: setattr(ctx.usage, "tool_calls", 1),  # as the framework does for a parallel tool
-            "delegate": lambda: setattr(ctx.usage, "requests", 2),
-            "store": lambda: ctx.actions.state_delta.update(cart=["tea"]),
-        }[change]()
-
-    async def program():
-        await asyncio.to_thread(tool, run, "count")
-        assert not warned()
-        await asyncio.to_thread(lambda: (tool(run, "delegate"), tool(adk, "store")))
-
-    assert scene.run(program) is None
-    assert [text.split()[0] for text in warned()] == [
-        "RunContext.usage.requests",
-        "ReadonlyContext.actions.state_delta",
-    ]
 
 
 def strands_context(state, invocation_state):
@@ -243,23 +184,18 @@ STEP_CONTEXTS = {
 
 
 @pytest.mark.parametrize("part", STEP_CONTEXTS)
-def test_step_accepts_a_context_and_reports_only_a_write_to_it(scene, warned, part):
-    data = {"cart": []}
-
-    @step
-    async def look(ctx):
-        return data["cart"]
-
-    @step
-    async def reserve(ctx):
+def test_a_replay_restores_a_write_to_each_context(scene, warned, part):
+    @step(ignore="data")
+    async def reserve(ctx, data):
+        scene.effects.append("reserve")
         data["cart"].append("book")
 
     async def program():
-        await look(STEP_CONTEXTS[part](data))
-        await reserve(STEP_CONTEXTS[part](data))
+        data = {"cart": []}
+        await reserve(STEP_CONTEXTS[part](data), data)
+        return data["cart"]
 
-    assert scene.run(program) is None
-    assert [text.split(". ")[0] for text in warned()] == [f"{part} has changed while step 'reserve' ran"]
+    assert (run_twice(scene, program), scene.effects, warned()) == ((None, [["book"]] * 2), ["reserve"], [])
 
 
 @pytest.mark.parametrize("part", STEP_CONTEXTS)
@@ -271,22 +207,19 @@ def test_once_refuses_a_context_that_only_step_leaves_out(client, name, part):
 
 @pytest.mark.parametrize(
     ("context_of", "name"),
-    [
-        (langchain_config, "scratch"),
-        (langchain_config, "__pregel_scratchpad"),
-        (lambda data: strands_context({}, data), "event_loop_cycle_id"),
-    ],
-    ids=["the call's own copy", "LangGraph's values", "Strands' values"],
+    [(langchain_config, "__pregel_scratchpad"), (lambda data: strands_context({}, data), "event_loop_cycle_id")],
+    ids=["LangGraph", "Strands"],
 )
-def test_a_write_that_no_later_tool_misses_is_not_reported(scene, warned, context_of, name):
-    data = {"__pregel_scratchpad": []}
+def test_a_replay_leaves_the_values_of_a_framework_alone(scene, context_of, name):
+    @step(ignore="data")
+    async def delegate(ctx, data):
+        data[name] = 1
 
-    @step
-    async def delegate(ctx):
-        data.setdefault(name, []).append(1)
+    async def program():
+        await delegate(context_of(data := {}), data)
+        return data
 
-    assert scene.run(lambda: delegate(context_of(data))) is None
-    assert warned() == []
+    assert run_twice(scene, program) == (None, [{name: 1}, {}])
 
 
 def test_a_context_that_is_plain_data_keeps_its_place_in_the_key_of_a_step():

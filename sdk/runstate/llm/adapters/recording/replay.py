@@ -151,6 +151,7 @@ class RecordedCall:
 
     async def _replay_or_send(self) -> Any:
         call = self._call
+        call.check_changes(call.routine.changes.check_turn)
         match = self._match
         tracing.note_model_call(is_replayed=match.record is not None)
         await self._prepare_match()

@@ -85,7 +85,7 @@ function unitsOf(duration: Record<string, number>): object {
 }
 
 /** Returns the name of a value's type, unless JSON has that type, or it is a class of the program. */
-function typeOf(value: unknown): string | undefined {
+export function typeOf(value: unknown): string | undefined {
   if (value === undefined || typeof value === 'bigint') return typeof value;
   if (typeof value === 'number') return Object.is(value, -0) ? '-0' : Number.isFinite(value) ? undefined : 'number';
   if (typeof value !== 'object' || value === null) return undefined;

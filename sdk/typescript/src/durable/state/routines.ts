@@ -15,7 +15,7 @@ import { type Body, HANDLER, type HistoryRecord, Replay } from '../history/rules
 import type { Companion, Fields, Store } from '../history/store.js';
 import { DateWatch, explainTools, ToolWatch } from '../warnings.js';
 import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
-import type { Restored } from './changed-arguments.js';
+import { ChangeLog } from './changed-arguments.js';
 import { RecordedResults } from './recorded-results.js';
 import { Restart } from './restarts.js';
 
@@ -255,8 +255,10 @@ export class Execution {
 export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
-  /** The changes of its steps' arguments that its replay has made. */
-  readonly restored: Restored = new WeakMap();
+  /** What its steps have changed in their arguments. */
+  readonly changes: ChangeLog;
+  /** If its step was interrupted before, returns an error if it has now made a change twice. */
+  checkRerun: (() => Error | undefined) | undefined;
   readonly embeddings: Embeddings;
   readonly facts: Facts;
   readonly results: RecordedResults;
@@ -297,6 +299,7 @@ export class Routine {
   ) {
     this.replay = new Replay(execution.store.history, number);
     this.results = new RecordedResults(execution.store, number, this.replay, parent?.results, () => this.hasBranches);
+    this.changes = new ChangeLog(execution.store.id);
     this.tools = parent ? new ToolWatch(execution.settings.repeatableTools) : execution.tools;
     this.embeddings = new Embeddings(execution.store, number);
     this.facts = new Facts(execution.store, number);
@@ -430,6 +433,11 @@ export class Routine {
       const hasMissedAnswer = isRunstateError(error) && 'missedAnswer' in error.details;
       throw this.interrupt(hasMissedAnswer ? new Restart('one of its waits was answered just as it ended') : error);
     }
+  }
+
+  /** Ends the attempt if a check has found that the replay has not restored the arguments of a step. */
+  refuseChanges(error: Error | undefined): void {
+    if (error && !this.execution.store.origin.mayLoseChanges) throw this.interrupt(error);
   }
 
   /** Passes on a request of the SDK. Its error ends the attempt, because a replay would not repeat it. */

@@ -158,7 +158,7 @@ describe('the first run', { concurrency: true }, () => {
     'AI SDK 6': (data) => [{ toolCallId: `${Math.random()}`, messages: [], experimental_context: data }],
     'AI SDK 7': (data) => [{ toolCallId: `${Math.random()}`, messages: [], context: data }],
     Mastra: (data) => [{ requestContext: new Map([['data', data]]), agent: { toolCallId: `${Math.random()}` } }],
-    ADK: (data) => [{ invocationContext: new Client(), actions: { stateDelta: data } }],
+    ADK: (data) => [{ invocationContext: new Client(), actions: { stateDelta: {} }, state: { value: data } }],
     Strands: (data) => [{ toolUse: { toolUseId: `${Math.random()}` }, agent: { appState: { getAll: () => data } } }],
   };
   const dataOf = (given) =>
@@ -166,10 +166,10 @@ describe('the first run', { concurrency: true }, () => {
     given.configurable ??
     given.experimental_context ??
     given.requestContext?.get('data') ??
-    given.actions?.stateDelta ??
+    given.state?.value ??
     given.agent.appState.getAll();
   for (const [framework, contextOf] of Object.entries(FRAMEWORKS)) {
-    test(`leaves the context of ${framework} out of a step's identity, and reports a change of it`, async (s) => {
+    test(`leaves the context of ${framework} out of a step's identity, and restores a change of it`, async (s) => {
       const tool = (name, change) => step((_, given) => (s.effects.push(name), void change(dataOf(given))), { name });
       const tools = [
         tool('read', () => {}),
@@ -179,21 +179,26 @@ describe('the first run', { concurrency: true }, () => {
       const program = async () => {
         const data = { booking: { seats: [], share: NaN }, client: new Client() };
         for (const each of [...tools, tools[2]]) await each({ flight: 'LH1' }, ...contextOf(data));
-        return receive('ok');
+        await receive('ok');
+        return data.booking.seats;
       };
-      assert.equal(await s.restart(program, { approve: true }), true);
+      assert.deepEqual(await s.restart(program, { approve: true }), ['12A', '12A']);
       assert.deepEqual(s.effects, ['read', 'use_client', 'hold_seat', 'hold_seat', '|']);
-      assert.deepEqual(
-        s.server.warnings.map((text) => /has changed while step '(\w+)' ran/.exec(text)?.[1]),
-        ['hold_seat'],
-      );
+      assert.deepEqual(s.server.warnings, []);
     });
   }
 
-  test('does not report what Mastra writes to its context for a sub-agent', async (s) => {
-    const delegate = step((_, { requestContext }) => void requestContext.set('MastraMemory', {}), { name: 'delegate' });
-    assert.equal(await s.run(() => delegate('a', { requestContext: new Map() })), null);
-    assert.deepEqual(s.server.warnings, []);
+  test("restores the program's values in Mastra's context, but not those of a sub-agent", async (s) => {
+    const delegate = step((_, { requestContext }) => void requestContext.set('MastraMemory', {}).set('seat', '12A'), {
+      name: 'delegate',
+    });
+    const program = async () => {
+      const requestContext = new Map();
+      await delegate('a', { requestContext });
+      await receive('ok');
+      return [...requestContext];
+    };
+    assert.deepEqual(await s.restart(program, { approve: true }), [['seat', '12A']]);
   });
 
   test("leaves the context of an MCP server out of a step's identity", async (s) => {

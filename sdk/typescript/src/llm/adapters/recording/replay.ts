@@ -129,6 +129,7 @@ export class RecordedCall implements Recorder, OpenStream {
     const routine = this.#routine;
     const { record, guessed, note, restart } = this.#match;
     const { execution } = routine;
+    routine.refuseChanges(routine.changes.checkTurn());
     traceModelCall({ isReplayed: record !== undefined });
     if (guessed && !execution.hasGuessed) {
       const what = `${execution.job.delivery.description} replays a response although its request has changed`;
