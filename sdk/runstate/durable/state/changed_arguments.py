@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from numbers import Number
+from operator import is_
 from typing import Any, NamedTuple
 
 from runstate._core.identity.definitions import attributes
@@ -295,6 +296,8 @@ class ChangedArguments:
                 continue
             after = part.entries()
             logged = self._log.since(self._start, id(part.value))
+            if not logged and list(first) == list(after) and all(map(is_, first.values(), after.values())):
+                continue
             undone = {key: None for key, each in logged.items() if not _is_same(each.value, after.get(key, _ABSENT))}
             kept = {key: each for key, each in first.items() if key in after}
             if isinstance(part.value, dict) and list(kept) != list(after)[: len(kept)]:  # it has another order

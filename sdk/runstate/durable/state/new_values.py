@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -130,8 +131,11 @@ def _record(kind: Any, fields: dict[str, Any], unset: list[str]) -> Any:
     if hasattr(kind, "model_construct"):
         return kind.model_construct(_fields_set=fields.keys() - set(unset), **fields)
     record = object.__new__(kind)
-    if fields.keys() != models.field_values(record).keys() or not models.is_record(record):
-        raise TypeError
-    for name, each in fields.items():
-        object.__setattr__(record, name, each)
+    for field in dataclasses.fields(kind):  # a deploy may have added one
+        if field.name in fields or field.default is not dataclasses.MISSING:
+            object.__setattr__(record, field.name, fields.get(field.name, field.default))
+        elif field.default_factory is not dataclasses.MISSING:
+            object.__setattr__(record, field.name, field.default_factory())
+        else:
+            raise TypeError
     return record

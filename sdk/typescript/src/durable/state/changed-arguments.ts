@@ -210,7 +210,9 @@ export class ChangedArguments {
     }
     write(part, key, value);
     this.log.note({ path, part, key, value }, this.step);
-    for (const inner of part.inContext ? newObjects.map((each) => ({ value: Object(each), inContext: true })) : []) {
+    for (const inner of part.inContext
+      ? newObjects.map((each) => ({ value: Object(each) as object, inContext: true }))
+      : []) {
       for (const [name, each] of entriesOf(inner)) {
         this.log.note({ path: pathOf(path, key), part: inner, key: name, value: each }, this.step);
       }

@@ -6,8 +6,10 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from fractions import Fraction
 from pathlib import PurePosixPath
+from types import SimpleNamespace
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -79,13 +81,35 @@ async def changed_arguments() -> list:
     return [repr(cart), cart["items"][0] is cheap]
 
 
+class Size(Enum):
+    LARGE = "large"
+
+
+async def changed_context() -> list:
+    @step()
+    async def pack(ctx) -> None:
+        order = ctx.context
+        order.parcels.append(parcel := Parcel(3))
+        order.last = parcel
+        order.change = Change(name=effect("pack the order"))
+        order.tags.symmetric_difference_update({"new", "packed"})
+        order.details = {date(2027, 1, 9): [Size.LARGE, Decimal("0.10"), {1}, frozenset([2])]}
+        del order.draft
+
+    order = SimpleNamespace(parcels=[], tags={"new"}, draft=True)
+    await pack(type("RunContextWrapper", (SimpleNamespace,), {"__module__": "agents"})(context=order))
+    is_same = order.last is order.parcels[0]
+    change = order.change.model_dump(exclude_unset=True)
+    return [sorted(vars(order)), order.last.weight, is_same, change, list(order.tags), repr(order.details)]
+
+
 async def lost_change() -> list:
-    """No outcome can restore a set, but the other branch changes it again in the replay."""
+    """No outcome can restore a deque, but the other branch changes it again in the replay."""
     started = threading.Event()
-    tags = {1}
+    tags = deque([1])
 
     @step()
-    async def count(_: set) -> str:
+    async def count(_: deque) -> str:
         started.set()
         while "show the tags" not in REPORT["effects"]:
             await sleep(POLL_SECONDS)
@@ -95,7 +119,7 @@ async def lost_change() -> list:
         while PHASE == "park" and not started.is_set():
             await sleep(POLL_SECONDS)
         await act("choose a tag")
-        tags.add(2)
+        tags.append(2)
         return await act("show the tags")
 
     return [await together(count(tags), add_tag()), sorted(tags)]
@@ -151,6 +175,7 @@ SCENARIOS = {
     "built-in types": Scenario(built_in_types),
     "unset fields": Scenario(pause=unset_fields, in_step=False, park=wait_update),
     "changed arguments": Scenario(changed_arguments),
+    "changed context": Scenario(changed_context),
     "lost change": Scenario(lost_change),
     "added field": Scenario(added_field),
     "equal steps on different objects": Scenario(equal_steps),

@@ -58,7 +58,18 @@ async function changedArguments() {
   return [show(cart), cart.items[0] === cheap];
 }
 
-/** No outcome can restore a set, but the other branch changes it again in the replay. */
+async function changedContext() {
+  function pack(_, { context: order }) {
+    order.parcels.push((order.last = { note: effect('pack the order') }));
+    order.tags.add('packed').delete('new');
+    order.prices.set(17, new Map([['net', new Set([5n])]]));
+  }
+  const order = { parcels: [], tags: new Set(['new']), prices: new Map() };
+  await step(pack, { name: 'pack' })('order', { toolCallId: `call in ${PHASE}`, context: order });
+  return [show(order), order.last === order.parcels[0]];
+}
+
+/** No outcome can restore an error, but the other branch changes it again in the replay. */
 async function lostChange() {
   let hasStarted = false;
   const article = { title: 'Tides' };
@@ -70,7 +81,7 @@ async function lostChange() {
   async function addTag() {
     await waitUntil(() => PHASE !== 'park' || hasStarted);
     await act('choose a tag');
-    article.tags = new Set([2]);
+    article.tags = new Error('no tags');
     return act('show the tags');
   }
   return [await Promise.all([step(count, { name: 'count' })(article), addTag()]), show(article)];
@@ -106,6 +117,7 @@ export default {
   'built-in types': scenario({ before: builtInTypes }),
   'typed arguments': scenario({ before: typedArguments }),
   'changed arguments': scenario({ before: changedArguments }),
+  'changed context': scenario({ before: changedContext }),
   'lost change': scenario({ before: lostChange }),
   'equal steps on different objects': scenario({ before: equalSteps }),
   'overtaken step': scenario({ before: overtakenStep, inStep: false, queue: 'patient' }),
