@@ -13,9 +13,12 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import ROOT, baseline_commit, baseline_commits, unpack_baseline
+from runstate_statemachine.schema.log_entry import LOWEST_SERVED_LEVEL
 
 RELEASED_LEVELS = sorted(baseline_commits())
 LAST_LEVEL = RELEASED_LEVELS[-1]
+# The releases whose nodes can run beside this build.
+ROLLING_LEVELS = [level for level in RELEASED_LEVELS if level >= LOWEST_SERVED_LEVEL]
 TREES = ROOT / "build/baselines"
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import is_hypothesis_test, settings
 
-from tests.earlier_build import LAST_LEVEL, baseline_id
+from tests.earlier_build import LAST_LEVEL, ROLLING_LEVELS, baseline_id
 
 TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
@@ -40,6 +40,7 @@ COMMIT_TIER = [
     r"tests/api/cli/test_(main|meter_checks|rollback_window).py",
     rf"tests/integration/storage/test_baseline_data.py::.*\[{baseline_id(LAST_LEVEL)} at level {LAST_LEVEL}",
     rf"tests/statemachine/test_released_logs.py::.*\[{LAST_LEVEL}-(gates|scripts|random)",
+    rf"tests/statemachine/test_released_logs.py::.*\[{ROLLING_LEVELS[0]}-(gates|random)",
     r"tests/statemachine/test_two_builds.py::test_constants",
     r"tests/test_released_names.py",
     r"tests/typescript/test_suite.py::test_slow_group\[(queues|limits)\]",

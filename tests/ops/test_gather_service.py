@@ -20,8 +20,8 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
 from chaos.testbed.gather_service.provider import GATHER_SERVICE, ResearchProvider
 from chaos.testbed.service import Service, service
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.integration.operations.test_upgrade import LAST_LEVEL, THIS, baseline, give, supported_levels
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, LOWEST_SERVED_LEVEL
+from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
 from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
 from tests.quiet import FAILOVER
 
@@ -166,12 +166,12 @@ def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
 
 @pytest.mark.timeout(600)
 def test_the_released_service_keeps_running_while_its_cluster_is_upgraded_and_raised(tmp_path):
-    released, names = baseline(LAST_LEVEL), ("acme", "globex")
+    released, names = baseline(LOWEST_SERVED_LEVEL), ("acme", "globex")
     with RecordingProvider() as provider, Cluster(tmp_path) as cluster, PortBlock() as block, ExitStack() as cleanup:
         for node in cluster.nodes:
             node.tree, node.command = released
         environment = cluster.start().space().environ() | {"RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}
-        wait(lambda: supported_levels(cluster) == [LAST_LEVEL] * 3, "three released nodes")
+        wait(lambda: supported_levels(cluster) == [LOWEST_SERVED_LEVEL] * 3, "three released nodes")
         running = Service(environment, tmp_path, provider, block.ports[0], cleanup, released.tree, GATHER_SERVICE)
         cluster.programs += [running.start_worker("worker"), running.start_web()]
         customers = Customers(running.url)

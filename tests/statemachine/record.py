@@ -22,12 +22,13 @@ from tests.statemachine.compatibility.variations import variations_of
 RECORD_LOGS = str(Path(__file__).with_name("compatibility") / "record_logs.py")
 # These reach what scripts do not: the limits of one step, large batches and multi-step purges, at every released level.
 UNIT_TESTS = ("idempotency", "leasing", "membership", "primitives", "runs", "tenancy", "models/holds")
-# Only these have requests for quotas, slots and holds that name their task, which level 8 adds.
-LEVEL_8_TESTS = ("diagnostics/test_progress.py",)
+# By level: only these have requests for quotas, slots and holds that name their task (8), and a task's charges (9).
+FURTHER_TESTS = {8: "diagnostics/test_progress.py", 9: "diagnostics/test_family_cost.py"}
 # No script has these features, so the logs of their unit tests are varied instead, from the level that added them on.
 VARIED_TESTS = {
     7: re.compile(r"/test_(closed_topics|erasure|followed_tasks|questions|sending|streams)\.py::"),
     8: re.compile(r"/(groups/test_retrying|queues/test_builds|streams/test_details|tasks/test_hooks)\.py::"),
+    9: re.compile(r"/test_(ended_keys|failed_undos|family_cost|forks|labels|received_failures|undone_results)\.py::"),
 }
 VARIED_BYTES_MAX = 100_000
 # Its log starts above the baseline's level, so the baseline must stop and a later build must not.
@@ -41,7 +42,8 @@ def scripts_of(tree: Path, level: int) -> dict[str, list[bytes]]:
 
 
 def unit_tests_of(tree: Path, level: int) -> dict[str, list[bytes]]:
-    folders = [f"tests/statemachine/{name}" for name in UNIT_TESTS + (LEVEL_8_TESTS if level >= 8 else ())]
+    further = [name for since, name in FURTHER_TESTS.items() if since <= level]
+    folders = [f"tests/statemachine/{name}" for name in (*UNIT_TESTS, *further)]
     logs = _logs_of_tests(tree, "--tier=fast", "-k", f"not {LATER_LEVEL}", *folders)
     assert len(logs) > 900
     small = {name: log for name, log in logs.items() if sum(map(len, log)) <= VARIED_BYTES_MAX}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import ROOT
-from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
+from tests.earlier_build import RELEASED_LEVELS, ROLLING_LEVELS, baseline_id, baseline_tree
 from tests.statemachine.compatibility.builds import REPLAY, random_logs_of, replay_in, run
 from tests.statemachine.compatibility.logs import WHAT_TO_DO, compare, replay_here
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 CONSTANTS = str(Path(__file__).with_name("compatibility") / "constants.py")
 # Constants that no operation or due item uses, as `path: NAME` below the package. These may change without a gate.
-NOT_APPLIED = ("diagnostics/", "schema/log_entry.py: FEATURE_LEVEL")
+NOT_APPLIED = ("diagnostics/", "schema/log_entry.py: FEATURE_LEVEL", "schema/log_entry.py: LOWEST_SERVED_LEVEL")
 # The current name of each released constant that was moved or renamed.
 RENAMED = {
     "primitives/queues/dead_letters.py: PAGE_BYTES_MAX": "store/pagination.py: PAGE_BYTES_MAX",
@@ -34,9 +34,8 @@ MOVED_FILES = {
 }
 
 
-def test_the_last_release_replays_random_logs_of_this_build_to_the_same_state():
-    """Only that release runs beside this build."""
-    level = RELEASED_LEVELS[-1]
+@pytest.mark.parametrize("level", ROLLING_LEVELS, ids=baseline_id)
+def test_a_release_that_can_roll_replays_random_logs_of_this_build_to_the_same_state(level):
     earlier, logs = baseline_tree(level), random_logs_of(ROOT, level)
     compare(replay_in(earlier, logs), {name: replay_here(log) for name, log in logs.items()})
 

@@ -1,4 +1,4 @@
-"""The rolling upgrade from the last release under load, and rollback while the feature level is held back."""
+"""The rolling upgrade under load, and rollback while the feature level is held back."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from chaos.harness.load.work import ALL_CLIENTS
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import LAST_LEVEL, baseline_tree
+from tests.earlier_build import ROLLING_LEVELS, baseline_id, baseline_tree
 from tests.integration.support import order_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -92,14 +92,15 @@ class Shop:
     def actions(self) -> list[list[str]]:
         return [line.split() for line in self._ledger.read_text().splitlines()]
 
-    def wait_for_shipments(self, worker: str) -> None:
-        """Wait until a worker has shipped a further order of each queue."""
+    def wait_for_work(self, worker: str, actions: Sequence[str] = ("ship",)) -> None:
+        """Wait until a worker has done one of some actions for a further order of each queue."""
         known = len(self.actions())
 
         def queues() -> set[str]:
-            return {order.split("-")[0] for order, *rest in self.actions()[known:] if rest == ["ship", worker]}
+            wanted = [[action, worker] for action in actions]
+            return {order.split("-")[0] for order, *rest in self.actions()[known:] if rest in wanted}
 
-        eventually(lambda: queues() == set(order_worker.QUEUES), within_seconds=60, what=f"shipments by {worker}")
+        eventually(lambda: queues() == set(order_worker.QUEUES), within_seconds=60, what=f"work by {worker}")
 
     def connect(self) -> runstate.Runstate:
         space = self._space
@@ -207,6 +208,49 @@ def failing_bookings(cluster: Cluster, space: Space) -> Iterator[None]:
         assert do("GET", f"/tasks/{task}/steps?bodies=true")["input"] == trip
 
 
+def forked_essays(cluster: Cluster, space: Space) -> Iterator[None]:
+    """Use the operations of level 9. A job pays through a labelled hold and fails, and its fork succeeds."""
+
+    def do(method: str, path: str, **body: Any) -> dict[str, Any]:
+        return space.do(cluster.leader(), method, path, body or None)
+
+    def admit(run: str) -> tuple[str, str]:
+        taken = do("POST", "/tasks/admit", scopeId=run, mailboxId=queue, **worker, historyFormat=6, build="v1")
+        return f"/messages/{taken['messageId']}", taken["token"]
+
+    worker = {"holder": "ann", "holderSession": "s", "leaseSeconds": 600}
+    queue = do("PUT", "/mailboxes/by-name/essays", maxAttempts=1)["id"]
+    do("PUT", f"/mailboxes/{queue}/job-options", keyedBy="SEND")
+    do("POST", "/budgets", name="llm", currency="USD", scale=4, limitMinor="50000")
+    shop = do("POST", "/scopes", name="shop")["id"]
+    records = [{"number": number, "kind": "model", "body": "", "waitedMs": 17} for number in (1, 2)]
+    for number in count():
+        key = f"essay-{number}"
+        run = do("POST", "/scopes", parentId=shop, key=key)["id"]
+        task = do("POST", "/tasks", scopeId=run, mailboxId=queue, taskKey=key, input=number, keyedBy="CALLER")["taskId"]
+        message, token = admit(run)
+        call = {"requirements": {"budgets": [{"name": "llm", "reserve": "0.16"}]}, "taskId": task, "model": "gpt-4o"}
+        hold = do("POST", "/holds", scopeId=run, **worker, **call)
+        do("POST", f"/holds/{hold['holdId']}/label", token=hold["token"], label=key)
+        do("POST", f"{message}/steps", token=token, format=6, records=records)
+        do("POST", f"{message}/nack", token=token, retry=False, error="a bad answer")
+        space.do(cluster.leader(), "POST", f"/tasks/{task}/receive-failure", {})
+        fork = do("POST", f"/tasks/{task}/fork", fromStep=2)["id"]
+        yield
+        found = do("POST", "/holds/find", label=key)["hold"]
+        charge = [{"name": "llm", "amount": "0.0004"}]
+        do("POST", f"/holds/{found['holdId']}/settle", token=found["token"], budgets=charge)
+        assert do("GET", f"/tasks/{task}/cost")["cost"] == "0.0004"
+        assert do("POST", "/failed-tasks/retry", scopeId=run, mailboxId=queue)["leftOut"] == 1
+        message, token = admit(run)
+        assert do("GET", f"/tasks/{fork}/steps")["inherited"] == 1
+        do("POST", f"{message}/complete", token=token)
+        space.do(cluster.leader(), "POST", f"/scopes/{run}/cancel", {})
+        purge = do("POST", "/purges", scopeId=run)["id"]
+        assert do("GET", f"/purges/{purge}?waitMs=30000")["purged"] == 1
+        assert do("POST", "/scopes", parentId=shop, key=key)["effective"] == "CANCELLED"
+
+
 def check_refuses_to_start(node: Node, build: Build) -> None:
     """Start a stopped node with a release that is too old for its data."""
     node.tree, node.command = build
@@ -216,15 +260,18 @@ def check_refuses_to_start(node: Node, build: Build) -> None:
     assert "away" not in node.program.output(), "the error must not blame the disk"
 
 
-def test_the_last_release_rolls_forward_and_back_under_load_and_its_workers_share_queues_with_new_ones(
-    begun: Callable[[Build], Cluster], tmp_path: Path
+@pytest.mark.parametrize("level", ROLLING_LEVELS, ids=baseline_id)
+def test_a_release_rolls_forward_and_back_under_load_and_its_workers_share_queues_with_new_ones(
+    begun: Callable[[Build], Cluster], tmp_path: Path, level: int
 ) -> None:
-    earlier = baseline(LAST_LEVEL)
+    earlier = baseline(level)
     cluster = begun(earlier)
     # The nodes really run the baseline: no build of a later level is limited to this one.
-    eventually(lambda: supported_levels(cluster) == [LAST_LEVEL] * 3, within_seconds=30, what="three baseline nodes")
+    eventually(lambda: supported_levels(cluster) == [level] * 3, within_seconds=30, what="three baseline nodes")
     space = cluster.space()
-    turns, bookings = chat_turns(cluster, cluster.space("chats")), failing_bookings(cluster, cluster.space("bookings"))
+    programs = [chat_turns(cluster, cluster.space("chats")), failing_bookings(cluster, cluster.space("bookings"))]
+    if level >= 9:
+        programs.append(forked_essays(cluster, cluster.space("essays")))
     with ExitStack() as stack, Load(space, tmp_path / "load", clients=ALL_CLIENTS) as load:
         shop = Shop(cluster.space("shop"), tmp_path, stack)
         shop.start_worker("old", earlier.tree)
@@ -232,26 +279,29 @@ def test_the_last_release_rolls_forward_and_back_under_load_and_its_workers_shar
         def change(node: Node, build: Build, **options: int) -> None:
             cluster.configure(node, **options)
             give(cluster, node, build)
-            next(turns)
-            next(bookings)
+            for program in programs:
+                next(program)
             load.wait_for_more(30)
-            shop.wait_for_shipments("old")
+            shop.wait_for_work("old")
 
         for node in [*cluster.followers(), cluster.leader()]:
-            change(node, THIS, max_feature_level=LAST_LEVEL)
-        with shop.connect() as rs, pytest.raises(runstate.ConfigError, match="max_feature_level"):
-            rs.queue("agent").send("too early")
+            change(node, THIS, max_feature_level=level)
+        if level < FEATURE_LEVEL:
+            with shop.connect() as rs, pytest.raises(runstate.ConfigError, match="max_feature_level"):
+                rs.queue("agent").send("too early")
         change(rolled_back := cluster.leader(), earlier)  # the old build reads what the new one wrote
         for node in cluster.nodes:
             if node is not rolled_back:
                 change(node, THIS)
-        assert levels(cluster) == {LAST_LEVEL}
+        assert levels(cluster) == {level}
 
         change(rolled_back, THIS)
         eventually(lambda: levels(cluster) == {FEATURE_LEVEL}, within_seconds=30, what="the raise")
         shop.start_worker("new", ROOT)
+        # Workers of one history format take turns, so one of them can get every charge and the other every shipment.
+        actions = ("ship",) if level < FEATURE_LEVEL else ("charge", "ship")
         for worker in ("new", "old", "new", "old"):
-            shop.wait_for_shipments(worker)
+            shop.wait_for_work(worker, actions)
         results = shop.finish()
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests)
@@ -260,9 +310,10 @@ def test_the_last_release_rolls_forward_and_back_under_load_and_its_workers_shar
     assert sorted(shop.actions()) == sorted(expected)
     assert results["agent-0"] == results["durable-0"] == ["old", "late", "new"]
 
-    first = cluster.nodes[0]
-    check_refuses_to_start(first, earlier)
-    first.tree, first.command = THIS
+    if level < FEATURE_LEVEL:
+        first = cluster.nodes[0]
+        check_refuses_to_start(first, earlier)
+        first.tree, first.command = THIS
     cluster.restart(cluster.nodes)
     assert levels(cluster) == {FEATURE_LEVEL}
     assert len(set(cluster.digests().values())) == 1

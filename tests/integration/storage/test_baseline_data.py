@@ -26,14 +26,15 @@ from runstate import ConflictError
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
 from tests.integration.operations.test_up import up
-from tests.integration.support import level_8_jobs
+from tests.integration.support import level_8_jobs, level_9_jobs
 from tests.integration.support.level_8_jobs import connect
 
 pytestmark = pytest.mark.slow
 
-# Each release at its highest level and at the one below, and the last release on a cluster that was never raised.
-WRITERS = [(release, level) for release in RELEASED_LEVELS for level in (release - 1, release) if level]
-WRITERS.append((RELEASED_LEVELS[-1], 1))
+# Each release at its highest level. Until level 8, a cluster did not raise itself, so it can also be one level
+# below, or never have been raised.
+WRITERS = [(release, release) for release in RELEASED_LEVELS]
+WRITERS += [(release, release - 1) for release in range(2, 9)] + [(8, 1)]
 PAGES = 40
 # From level 2, a result belongs to a function's module and code, so both builds import the same file.
 WORK = """
@@ -268,6 +269,8 @@ def written(request, tmp_path_factory, port):
             run_baseline(written, "-c", WRITE_AT_LEVEL_7)
         if level >= 8:
             run_baseline(written, "-P", level_8_jobs.__file__, "write")
+        if level >= 9:
+            run_baseline(written, "-P", level_9_jobs.__file__)
         if level >= 2:
             run_baseline(written, "-c", WRITE_AT_LEVEL_2)
             wait_for_segments(written.variables)
@@ -344,6 +347,8 @@ def check_contents(rs, variables, written, *, is_imported=False):
             check_erasure(rs)
     if written.level >= 8:
         asyncio.run(asyncio.wait_for(level_8_jobs.check(variables, is_imported=is_imported), 60))
+    if written.level >= 9:
+        asyncio.run(asyncio.wait_for(level_9_jobs.check(variables, is_imported=is_imported), 60))
 
 
 def check_conversation(rs, written, is_imported):
@@ -449,6 +454,9 @@ def test_inspect_reads_the_data_directory(written):
         assert "failure_hooks" in {line["table"] for line in lines}
         fields = {name for line in lines for name, value in line["record"].items() if value}
         assert {"declined_by", "undone", "input", "unstreamed", "owner_step"} <= fields
+    if written.level >= 9:
+        assert {"ended_keys", "task_costs"} <= {line["table"] for line in lines}
+        assert {"fork_of", "inherited", "offer", "job_options", "input_hash", "failure_received", "batch"} <= fields
 
 
 def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):

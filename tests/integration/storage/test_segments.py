@@ -17,8 +17,8 @@ from chaos.harness.waiting import eventually
 from runstate_cluster.storage.segments.layout import SEGMENT
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
 from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.schema.log_entry import LOWEST_SERVED_LEVEL
 from tests.cluster.support.service_requests import ServiceRequests
-from tests.earlier_build import LAST_LEVEL
 from tests.integration.failover.test_kill import SHORT_LOG
 from tests.integration.operations.test_upgrade import THIS, baseline, check_refuses_to_start, give
 from tests.integration.storage.test_backup import back_up, restored
@@ -123,7 +123,7 @@ def test_before_the_raise_the_last_release_reads_a_directory_a_transfer_and_a_ba
 ) -> None:
     with Cluster(tmp_path / "cluster", options=SHORT_LOG) as cluster:
         for node in cluster.nodes:
-            node.tree, node.command = baseline(LAST_LEVEL)
+            node.tree, node.command = baseline(LOWEST_SERVED_LEVEL)
         cluster.start()
         space, (*upgraded, late) = cluster.space(), cluster.nodes
         for node in upgraded:
@@ -136,7 +136,7 @@ def test_before_the_raise_the_last_release_reads_a_directory_a_transfer_and_a_ba
         back_up(cluster, leader, tmp_path / "backup")
 
         cluster.restart([late])
-        give(cluster, leader, baseline(LAST_LEVEL))
+        give(cluster, leader, baseline(LOWEST_SERVED_LEVEL))
         assert late.metric("runstate_raft_installs_total") == 1
         assert len(set(cluster.digests().values())) == 1
         for node in (late, leader):
@@ -144,7 +144,7 @@ def test_before_the_raise_the_last_release_reads_a_directory_a_transfer_and_a_ba
 
     with Cluster(tmp_path / "restored", count=1) as other:
         (node,) = other.nodes
-        node.tree, node.command = baseline(LAST_LEVEL)
+        node.tree, node.command = baseline(LOWEST_SERVED_LEVEL)
         restore = [sys.executable, *node.command, "restore", tmp_path / "backup", "--config", node.config_path]
         subprocess.run(restore, env=tree_environ(node.tree), check=True, timeout=120)
         node.start()

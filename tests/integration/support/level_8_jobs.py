@@ -4,6 +4,7 @@ It must therefore use only the public API of version 0.6.0. Its one argument is 
 """
 
 import asyncio
+import json
 import os
 import sys
 from contextlib import asynccontextmanager, suppress
@@ -142,22 +143,25 @@ async def check_declined_job(variables, is_imported):
 
 def define_helpdesk(rs, build):
     """Return the queues of a lead, and of the sub-agent that it hides from its stream."""
-    tool = {"id": "call_1", "type": "function", "function": {"name": "consult", "arguments": "{}"}}
+    tool = {"index": 0, "id": "call_1", "type": "function", "function": {"name": "consult", "arguments": "{}"}}
 
     def respond(request):
         calls = {} if b"tool_call_id" in request.content else {"tool_calls": [tool]}
         message = {"reasoning_content": f"{build} thought", "content": f"{build} text", **calls}
         usage = {"prompt_tokens": 10, "completion_tokens": 5}
-        return httpx.Response(200, json={"model": "gpt-4o", "usage": usage, "choices": [{"message": message}]})
+        chunk = {"model": "gpt-4o", "usage": usage, "choices": [{"delta": message, "finish_reason": "stop"}]}
+        content = httpx.ByteStream(f"data: {json.dumps(chunk)}\n\ndata: [DONE]\n\n".encode())
+        return httpx.Response(200, headers={"content-type": "text/event-stream"}, stream=content)
 
     meter = runstate.llm.Meter("helpdesk", runstate=rs)
     model = httpx.AsyncClient(transport=meter.async_transport(httpx.MockTransport(respond)))
 
     async def chat(*messages):
         response = await model.post(
-            "http://127.0.0.1/v1/chat/completions", json={"model": "gpt-4o", "messages": messages}
+            "http://127.0.0.1/v1/chat/completions", json={"model": "gpt-4o", "messages": messages, "stream": True}
         )
-        return {"role": "assistant", **response.json()["choices"][0]["message"]}
+        chunk = json.loads(response.text.splitlines()[0].removeprefix("data: "))
+        return {"role": "assistant", **chunk["choices"][0]["delta"]}
 
     async def advise(ticket):
         advice = await runstate.areceive("advice")
