@@ -67,7 +67,6 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
   if (!isPlainObject(payload)) {
     throw new ConfigError(`emit: the data must be a plain object, such as { done: 3 }, not ${show(data)}`);
   }
-  if (isChecking()) return '';
   const fake = fakeRoutine();
   if (fake !== undefined) return fake.emit(type, payload);
   run = homeOf(run, 'emit', type, payload);
@@ -78,7 +77,8 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
       (await space.call('POST /events', { body: { scopeId, type, payload, ...delivery }, signal })).eventId;
     return callingJob(space)?.delivery.withProof(send) ?? send();
   };
-  return unlessRecorded(run, ['emit', type, payload], () => run.monitor(request), { atOnce: true });
+  const unlessChecking = async (): Promise<string> => (isChecking() ? '' : run.monitor(request));
+  return unlessRecorded(run, ['emit', type, payload], unlessChecking, { atOnce: true });
 }
 
 export function runEvents(home: Run): RunEvents {

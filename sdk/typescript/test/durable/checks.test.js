@@ -21,9 +21,11 @@ async function checked(scene, program, options) {
 describe('the check before a job succeeds', { concurrency: true }, () => {
   test('runs the handler twice, but nothing else', async (s) => {
     const [starts, lookUp] = [[], s.rs.once((note) => s.effects.push(note), { name: 'look_up' })];
+    const cursors = new Set();
     const program = async () => {
       starts.push(context().jobId);
-      await s.rs.emit('progress');
+      cursors.add(await s.rs.emit('progress'));
+      await s.rs.emit('start', { number: starts.length });
       await s.agent('ticket');
       const result = [await lookUp('customer'), await receive('ok')];
       await s.rs.finish();
@@ -32,7 +34,8 @@ describe('the check before a job succeeds', { concurrency: true }, () => {
     assert.deepEqual(await checked(s, program), [4, true]);
     assert.deepEqual([starts, s.effects.length, s.paid, s.server.warnings], [[s.job.id, s.job.id], 4, [4, 0], []]);
     const { events } = await s.server.http('GET', '/events');
-    assert.equal(events.filter(({ type }) => type === 'progress').length, 1);
+    const count = (wanted) => events.filter(({ type }) => type === wanted).length;
+    assert.deepEqual([count('progress'), count('start'), cursors.size], [1, 1, 1]);
   });
 
   for (const [what, call, expected] of [
