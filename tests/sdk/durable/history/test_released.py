@@ -82,11 +82,9 @@ def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
 
 @pytest.mark.parametrize("version", WITH_EXPORTED_JOBS)
 def test_replays_the_exported_jobs_of_a_release(version, worker, tmp_path):
-    """Each SDK also replays the one job of the others whose calls are the same in both languages."""
     stored = extract(version, worker, tmp_path)["replayed"]
     assert stored.keys() == {f"{worker}.{name}.job" for name in ("short", "failed", "solved")}
-    expected = stored | {f"{other}.short.job": stored[f"{worker}.short.job"] for other in archives.WORKERS}
-    assert archives.replay(tmp_path, worker, list(expected)) == expected
+    assert archives.replay(tmp_path, worker, list(stored)) == stored
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ def main():
         for worker in archives.WORKERS:
             archives.record(folder, worker)
         archives.pack(folder, archive)
-    print(f"wrote {archive}")
+    print(f"wrote {archive}, {archive.stat().st_size:,} bytes")
     return None
 
 

@@ -48,7 +48,7 @@ async def passing_error():
 
 
 async def needed_error(order):
-    """The first worker has found out that the undo step depends on the error. Finding out again takes a restart."""
+    """Each retry finds out that the undo step depends on the error, which takes a restart."""
     effect(f"begin with {order} in {PHASE}")
     await together(act(f"hold {order}"), act(f"label {order}"))
     try:

@@ -45,7 +45,7 @@ async def give_up() -> None:
 
 @queue("support", client.agent, keep_history="7d")
 async def support(ticket: str) -> object:
-    if ticket == "short":  # the other SDK can replay this one
+    if ticket == "short":
         return await act("greet the customer")
     return await (give_up() if ticket == "failed" else solve())
 

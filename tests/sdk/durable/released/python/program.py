@@ -30,7 +30,7 @@ import values
 import waits
 from models import ask
 from modes import step
-from scenario import IMPATIENT, PATIENT, PHASE, REPORT, act, client, queue
+from scenario import IMPATIENT, PATIENT, PHASE, REPORT, act, client, queue, storeless
 
 import runstate
 
@@ -68,6 +68,7 @@ QUEUES = {
     "detailed streams": queue("detailed-streams", client.agent, stream={"reasoning": True, "tools": True})(handle),
     "impatient": queue("impatient", client.agent, **IMPATIENT)(handle),
     "patient": queue("patient", client.agent, **PATIENT)(handle),
+    "storeless": queue("storeless", storeless.queue, durable=True)(handle),
     "kept": queue("kept", client.agent, keep_history="7d")(handle),
     "notified": queue("notified", client.agent)(handle),
     "undone": queue("undone", client.agent)(handle),
@@ -79,12 +80,17 @@ def find_job(name):
     return QUEUES[SCENARIOS[name].queue].job(REPORT["jobs"][name])
 
 
+def serve():
+    for each in (client, storeless):
+        threading.Thread(target=each.serve, daemon=True).start()
+
+
 def park():
     for name, scenario in SCENARIOS.items():
         REPORT["jobs"][name] = QUEUES[scenario.queue].send(name).id
         for topic, data in scenario.messages:
             find_job(name).send(topic, data)
-    threading.Thread(target=client.serve, daemon=True).start()
+    serve()
     for name, scenario in SCENARIOS.items():
         try:
             scenario.park(find_job(name))
@@ -98,7 +104,7 @@ def resume():
     for name, scenario in SCENARIOS.items():
         for topic, data in scenario.answers:
             find_job(name).send(topic, data)
-    threading.Thread(target=client.serve, daemon=True).start()
+    serve()
     for name, scenario in SCENARIOS.items():
         try:
             REPORT["results"][name] = scenario.finish(find_job(name))

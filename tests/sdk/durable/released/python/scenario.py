@@ -30,6 +30,7 @@ PATIENT = IMPATIENT or {"replay_timeout": 3 * HANG_SECONDS}  # for one that only
 PAYLOAD_STORE = None if PHASE == "replay" else "payloads"
 
 client = runstate.Runstate(run="released", timeout=HANG_SECONDS, payload_store=PAYLOAD_STORE)
+storeless = runstate.Runstate(run="released", timeout=HANG_SECONDS)
 
 
 def queue(name, define=client.queue, **options):

@@ -162,7 +162,7 @@ async def offers():
 
 
 async def large_gather():
-    """Equal inputs share one job, which keeps the archive small."""
+    """Without a payload store, the history refers to the group. Equal inputs share one job, to save space."""
     results = await call(downloads.gather, downloads.agather, ["large result"] * COPIES)
     return [len(results), hashlib.sha256(results[-1].encode()).hexdigest()]
 
@@ -180,5 +180,5 @@ SCENARIOS = {
     "polled result": Scenario(pause=polled_result, in_step=False, park=wait_polling, finish=approve_children),
     "timeout before a failed step": Scenario(pause=timeout_before_failed_step, in_step=False),
     "offers": Scenario(offers, in_step=False),
-    "large gather": approved(before=large_gather, in_step=False),
+    "large gather": approved(before=large_gather, in_step=False, queue="storeless"),
 }

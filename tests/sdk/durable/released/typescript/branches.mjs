@@ -25,7 +25,7 @@ async function passingError() {
   return results;
 }
 
-/** The first worker has found out that the undo step depends on the error. Finding out again takes a restart. */
+/** Each retry finds out that the undo step depends on the error, which takes a restart. */
 export async function neededError(order) {
   effect(`begin with ${order} in ${PHASE}`);
   await Promise.all([act(`hold ${order}`), act(`label ${order}`)]);

@@ -45,7 +45,7 @@ async function giveUp() {
 }
 
 function handle(ticket) {
-  if (ticket === 'short') return act('greet the customer'); // the other SDK can replay this one
+  if (ticket === 'short') return act('greet the customer');
   return ticket === 'failed' ? giveUp() : solve();
 }
 

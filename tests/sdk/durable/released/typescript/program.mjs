@@ -17,7 +17,7 @@ import largeValues from './large-values.mjs';
 import models, { ask } from './models.mjs';
 import questions from './questions.mjs';
 import races from './races.mjs';
-import { act, client, IMPATIENT, PATIENT, PHASE, queue, REPORT } from './scenario.mjs';
+import { act, client, IMPATIENT, PATIENT, PHASE, queue, REPORT, storeless } from './scenario.mjs';
 import sends from './sends.mjs';
 import steps, { Blocked } from './steps.mjs';
 import streams from './streams.mjs';
@@ -57,6 +57,7 @@ const QUEUES = {
   'detailed streams': queue('detailed-streams', handle, { verb: 'agent', stream: { reasoning: true, tools: true } }),
   impatient: queue('impatient', handle, { verb: 'agent', ...IMPATIENT }),
   patient: queue('patient', handle, { verb: 'agent', ...PATIENT }),
+  storeless: queue('storeless', handle, { owner: storeless, durable: true }),
   kept: queue('kept', handle, { verb: 'agent', keepHistory: '7d' }),
   notified: queue('notified', handle, { verb: 'agent' }),
   undone: queue('undone', handle, { verb: 'agent' }),
@@ -71,6 +72,7 @@ async function park() {
     for (const [topic, data] of scenario.messages) await findJob(name).send(topic, data);
   }
   client.serve();
+  storeless.serve();
   for (const [name, scenario] of Object.entries(SCENARIOS)) {
     try {
       await scenario.park(findJob(name));
@@ -87,6 +89,7 @@ async function resume() {
     for (const [topic, data] of scenario.answers) await findJob(name).send(topic, data);
   }
   client.serve();
+  storeless.serve();
   for (const [name, scenario] of Object.entries(SCENARIOS)) {
     try {
       REPORT.results[name] = await scenario.finish(findJob(name));

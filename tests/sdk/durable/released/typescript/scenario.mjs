@@ -10,18 +10,19 @@ export const REPORT = { jobs: {}, saw: {}, keys: {}, effects: [], results: {} };
 export const stopped = new Set(); // job IDs
 const payloadStore = PHASE === 'replay' ? undefined : 'payloads';
 export const client = new Runstate({ run: 'released', timeout: HANG_SECONDS, payloadStore });
+export const storeless = new Runstate({ run: 'released', timeout: HANG_SECONDS });
 
 // With 2 attempts, the resumed jobs would run one at a time.
 export const OPTIONS = { attempts: 3, concurrency: 100, backoff: 0, lease: '10m' };
 export const REPLAY = { replayTimeout: HANG_SECONDS / 4 }; // so that a divergence is reported as one
-export const IMPATIENT = PHASE === 'park' ? { replayTimeout: 3 } : {}; // for a replay that is meant to be stuck
+export const IMPATIENT = { replayTimeout: PHASE === 'park' ? 3 : 7 }; // for a replay that is meant to be stuck
 // For one that only a note can get going again.
-export const PATIENT = { replayTimeout: 3 * HANG_SECONDS, ...IMPATIENT };
+export const PATIENT = PHASE === 'park' ? IMPATIENT : { replayTimeout: 3 * HANG_SECONDS };
 const realFetch = fetch; // which models.mjs replaces
 
-export function queue(name, handler, { verb = 'queue', ...options } = {}) {
+export function queue(name, handler, { verb = 'queue', owner = client, ...options } = {}) {
   const replay = options.durable || verb === 'agent' ? REPLAY : {};
-  return client[verb](name, handler, { ...OPTIONS, ...replay, ...options });
+  return owner[verb](name, handler, { ...OPTIONS, ...replay, ...options });
 }
 
 /** Reads from the HTTP API what the SDK does not show. */

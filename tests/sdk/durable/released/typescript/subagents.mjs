@@ -135,7 +135,7 @@ async function offers() {
   return [taken, await job.result(), await job.offer('approval', 'too late', { key: 'last' })];
 }
 
-/** Equal inputs share one job, which keeps the archive small. */
+/** Without a payload store, the history refers to the group. Equal inputs share one job, to save space. */
 async function largeGather() {
   const results = await downloads.gather(Array(COPIES).fill('large result'));
   return [results.length, createHash('sha256').update(results.at(-1)).digest('hex')];
@@ -154,5 +154,5 @@ export default {
   'polled result': scenario({ pause: polledResult, inStep: false, park: waitPolling, finish: approveChildren }),
   'timeout before a failed step': scenario({ pause: timeoutBeforeFailedStep, inStep: false }),
   offers: scenario({ before: offers, inStep: false }),
-  'large gather': approved({ before: largeGather, inStep: false }),
+  'large gather': approved({ before: largeGather, inStep: false, queue: 'storeless' }),
 };
