@@ -423,7 +423,8 @@ async def _end(
 ) -> Record:
     if step.changes and step.changes.has_context and not call.blocking:
         # A replay restores the context after the callers of earlier outcomes have written to it.
-        while (ahead := call.routine.line.last(asyncio.get_running_loop())) and not call.execution.job.has_ended:
+        line = call.routine.line
+        while (ahead := line.last(asyncio.get_running_loop())) is not None and not call.execution.job.has_ended:
             await call.wait(ahead)
     if call.abandoned_after is not None:
         body["abandonedAfter"] = call.abandoned_after

@@ -147,7 +147,7 @@ async def assign(scene, ctx, seat):
 def test_a_step_that_only_reads_repeats_no_write_of_a_parallel_tool(scene):
     @step
     async def look(ctx):
-        await until(lambda: len(scene.effects) == 3)
+        await until(lambda: len(ctx.context.seats) == 3)
 
     async def program():
         ctx = context_of(Booking())
@@ -164,7 +164,8 @@ def test_a_replay_fails_if_a_step_and_a_parallel_tool_add_to_one_number(scene, m
 
     @step
     async def pay(ctx):
-        await until(lambda: scene.effects)
+        while not scene.effects:  # so it ends while the outcome of the other tool's step is being written
+            await asyncio.sleep(0)
         ctx.context.cents += 100
 
     async def program():
