@@ -301,4 +301,5 @@ def test_a_divergence_names_a_blocked_event_loop(scene):
         await runstate.areceive("ok")
 
     result = scene.restart(program, approve=True, **STUCK)
-    assert f"It came to step 'clock' instead. {NO_MODEL_CALL} The waiting call is synchronous, so it blocks" in result
+    assert "It came to step 'clock' instead. The waiting call is synchronous, so it blocks" in result
+    assert f"raise replay_timeout=. {NO_MODEL_CALL}" in result

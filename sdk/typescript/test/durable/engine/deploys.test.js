@@ -279,7 +279,8 @@ describe('a divergence names', () => {
   ]) {
     test(what, async (scene) => {
       const result = await diverge(scene, before, after);
-      assert.ok(result.includes(` ${cause} ${NO_MODEL_CALL} If the job's code has changed`), result);
+      assert.ok(result.includes(` ${cause} If the job's code has changed`), result);
+      assert.ok(result.includes(`set a longer replayTimeout. ${NO_MODEL_CALL}`), result);
     });
   }
 
