@@ -2,7 +2,6 @@
 
 import asyncio
 import dataclasses
-import logging
 import threading
 from types import SimpleNamespace
 
@@ -74,25 +73,27 @@ def test_an_outcome_has_nothing_of_an_object_that_another_job_uses():
     assert (ours.describe(), theirs.describe()) == ({}, {})
 
 
-@pytest.mark.parametrize("make", [Client, asyncio.Lock], ids=["own class", "standard library"])
-def test_a_new_client_is_reported_and_left_out(scene, caplog, monkeypatch, make):
-    monkeypatch.setattr("runstate._core.runtime.reporting._reported", set())
-
-    @step
-    async def connect(ctx):
-        ctx.context.extra = make()
-
-    assert run_twice(scene, lambda: connect(context_of(Booking()))) == (None, [None, None])
-    [warning] = [each.message for each in caplog.records if each.levelno >= logging.WARNING]
-    assert f"step 'connect' has put an object of class {make.__name__} into" in warning
-
-
-def test_new_data_that_cannot_be_stored_fails_the_job(scene):
+@pytest.mark.parametrize("make", [Cart, Client, asyncio.Lock], ids=["plain class", "hidden state", "standard library"])
+def test_a_new_value_that_cannot_be_stored_fails_the_job(scene, make):
     @step
     async def shop(ctx):
-        ctx.context.extra = Cart()
+        ctx.context.extra = make()
 
     assert "context.context.extra has changed while step 'shop' ran" in scene.run(lambda: shop(context_of(Booking())))
+
+
+def test_a_step_opens_a_client_on_demand_in_a_private_attribute(scene):
+    @step
+    async def connect(ctx):
+        ctx.context._client = Client()
+        ctx.context.extra._client = Client()
+        ctx.context.extra.total = 4
+
+    async def program():
+        await connect(context_of(Booking(extra=(cart := Cart()))))
+        return cart.items, cart.total
+
+    assert run_twice(scene, program) == (None, [([], 4)] * 2)
 
 
 def test_parallel_steps_write_to_one_context(scene):

@@ -20,10 +20,9 @@ from operator import is_
 from typing import Any, NamedTuple
 
 from runstate._core.identity.definitions import attributes
-from runstate._core.runtime.reporting import report_once
-from runstate._core.values.encoding import is_identical
+from runstate._core.values.encoding import COLLECTIONS, is_identical
 from runstate._core.values.models import field_values, is_record
-from runstate.durable.state.new_values import SCALARS, ClientError, NewValues, is_client, is_private
+from runstate.durable.state.new_values import SCALARS, NewValues
 from runstate.errors import NonRetryableError
 
 _ABSENT = object()
@@ -52,9 +51,10 @@ class Part(NamedTuple):
     view: Callable[[], object] | None = None
     put: Callable[..., None] | None = None
 
-    def entries(self) -> dict[Any, Any]:
+    def entries(self, had_any: bool = False) -> dict[Any, Any]:
+        """An object that had entries before keeps them when it gets its first private attribute."""
         if self.view is not None:
-            return {key: each for key, each in _public(self.view()).items() if not is_private(key)}
+            return {key: each for key, each in _public(self.view()).items() if not _is_private(key)}
         value = self.value
         if isinstance(value, dict):
             return dict(value)
@@ -66,7 +66,7 @@ class Part(NamedTuple):
             return {"": repr(value)}
         if not self.in_context:
             return field_values(value)
-        return {} if is_client(value) else _public(value)
+        return _public(value) if had_any or not _is_client(value) else {}
 
     def write(self, key: Any, entry: object) -> None:
         value = self.value
@@ -93,13 +93,25 @@ class Part(NamedTuple):
         return f"{path}.{key}" if key else path
 
 
+def _is_private(name: object) -> bool:
+    return isinstance(name, str) and name.startswith("_")
+
+
+def _is_client(value: object) -> bool:
+    """Return whether an object hides its state. Its public attributes then make no sense without the others."""
+    if isinstance(value, COLLECTIONS) or is_record(value):
+        return False
+    names = attributes(value)
+    return not names or any(map(_is_private, names))
+
+
 def _public(value: Any) -> dict[Any, Any]:
     if isinstance(value, (dict, list, tuple, set, deque)):
         return Part(value).entries()
     return {
         name: each
         for name, each in (field_values(value) if is_record(value) else attributes(value)).items()
-        if not (is_private(name) or isinstance(getattr(type(value), name, None), cached_property))
+        if not (_is_private(name) or isinstance(getattr(type(value), name, None), cached_property))
     }
 
 
@@ -174,7 +186,7 @@ class ChangeLog:
                 added = part.value[max(changes) + 1 :]
                 again = (each for each in restored.values() if any(_is_same(item, each.value) for item in added))
             else:
-                entries = part.entries()
+                entries = part.entries(had_any=True)
                 again = (each for key, each in restored.items() if _has_counted(each.value, entries.get(key)))
             if change := next(again, None):
                 return refuse_change(str(change.step), change.path)
@@ -223,11 +235,8 @@ class ChangedArguments:
                 if isinstance(part.value, (deque, bytearray)):
                     raise TypeError
                 changes.append([path, *values.encode([key] if value is _ABSENT else [key, value])])
-            except (TypeError, RecursionError) as error:
-                if isinstance(error, ClientError) and part.in_context and not isinstance(part.value, list):
-                    _warn_of_client(self._step, error)
-                else:
-                    lost.append(part.path_to(path, key))
+            except (TypeError, RecursionError):
+                lost.append(part.path_to(path, key))
         return ({"changes": json.dumps(changes)} if changes else {}) | ({"lost": lost} if lost else {})
 
     def restore(self, outcome: Mapping[str, Any]) -> str | None:
@@ -294,7 +303,7 @@ class ChangedArguments:
         for path, (part, first) in self._parts.items():
             if self._log.is_shared(part):
                 continue
-            after = part.entries()
+            after = part.entries(had_any=bool(first))
             logged = self._log.since(self._start, id(part.value))
             if not logged and list(first) == list(after) and all(map(is_, first.values(), after.values())):
                 continue
@@ -317,11 +326,3 @@ def _is_same(value: object, other: object) -> bool:
 
 def _has_counted(before: object, after: object) -> bool:
     return isinstance(before, Number) and not isinstance(before, bool) and not _is_same(before, after)
-
-
-def _warn_of_client(step: str, kind: ClientError) -> None:
-    report_once(
-        f"step {step!r} has put an object of class {kind} into its agent's context. A replay skips the step, and "
-        "cannot rebuild that object. If it is a client or belongs to a cache, give the context's attribute a leading "
-        "underscore. Otherwise store plain data, a dataclass or a pydantic model there."
-    )

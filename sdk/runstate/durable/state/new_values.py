@@ -7,31 +7,14 @@ import enum
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from runstate._core.identity.definitions import attributes
 from runstate._core.values import models, tags
-from runstate._core.values.encoding import COLLECTIONS, Encoder, is_identical
+from runstate._core.values.encoding import Encoder, is_identical
 from runstate._core.values.shapes import is_scalar
 from runstate.durable.history.exceptions import find_class
 
 SCALARS = (str, int, float, bool, type(None))
 
 _COLLECTIONS = {kind.__name__: kind for kind in (tuple, set, frozenset)}
-
-
-class ClientError(TypeError):
-    """A value cannot be stored, because it has a client. The text is the name of that object's class."""
-
-
-def is_private(name: object) -> bool:
-    return isinstance(name, str) and name.startswith("_")
-
-
-def is_client(value: object) -> bool:
-    """Return whether an object hides its state. Its public attributes then make no sense without the others."""
-    if isinstance(value, (dict, bytearray, *COLLECTIONS)) or models.is_record(value):
-        return False
-    names = attributes(value)
-    return not names or any(map(is_private, names))
 
 
 class NewValues:
@@ -88,9 +71,6 @@ class NewValues:
             node = tags.describe(value, text)
             if is_identical(value, tags.apply(node, text)):
                 return {"text": text, "tags": node}
-        elif is_client(value) or models.is_record(value):
-            raise ClientError(kind.__name__)
-        self.encode(attributes(value).values())  # one of which may be a client
         raise TypeError
 
     def decode(self, data: Any) -> Any:

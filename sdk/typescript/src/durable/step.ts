@@ -401,14 +401,14 @@ async function end(
   fields: Parameters<Routine['append']>[0],
   body: Body,
 ): Promise<HistoryRecord> {
-  const { store, job } = routine.execution;
+  const { store } = routine.execution;
   checkRerun(routine, inner);
   // A replay restores the context after the callers of earlier outcomes have written to it.
   for (let last; step.changes?.hasContext && last !== store.flushed;) {
     await (last = store.flushed);
     await setImmediate();
   }
-  const { changes, lost } = step.changes?.describe((text) => job.space.session.warnOnce(text)) ?? {};
+  const { changes, lost } = step.changes?.describe() ?? {};
   return routine.append(fields, {
     ...body,
     ...(changes && { changes }),

@@ -65,15 +65,29 @@ describe('a step that changes its context', { concurrency: true }, () => {
     for (const each of calls) assert.deepEqual(each.describe(), { changes: undefined, lost: undefined });
   });
 
-  test('reports a new client, and leaves it out', async (s) => {
-    const connect = step((_, { context }) => void (context.client = new EventEmitter()), { name: 'connect' });
-    await s.runTwice(() => connect('db', contextOf({})));
-    assert.match(s.server.warnings.join(), /step 'connect' has put an object of class EventEmitter into/);
-  });
+  for (const Kind of [Cart, EventEmitter]) {
+    test(`fails the job for a new ${Kind.name}, which cannot be stored`, async (s) => {
+      const shop = step((_, { context }) => void (context.extra = new Kind()), { name: 'shop' });
+      const error = await s.run(() => shop('tea', contextOf({})));
+      assert.match(error, /context\["extra"] has changed while step 'shop' ran/);
+    });
+  }
 
-  test('fails the job if new data cannot be stored', async (s) => {
-    const shop = step((_, { context }) => void (context.cart = new Cart()), { name: 'shop' });
-    assert.match(await s.run(() => shop('tea', contextOf({}))), /context\["cart"] has changed while step 'shop' ran/);
+  test('lets a step open a client on demand in a private property', async (s) => {
+    const connect = step(
+      (_, { context }) => {
+        context._client = new EventEmitter();
+        context.cart._client = new EventEmitter();
+        context.cart.total = 4;
+      },
+      { name: 'connect' },
+    );
+    const program = async () => {
+      const cart = new Cart();
+      await connect('db', contextOf({ cart }));
+      return [cart.items, cart.total];
+    };
+    assert.deepEqual(await s.runTwice(program), [[], 4]);
   });
 
   test('shares it with a step that starts after it has written, and ends before it', async (s) => {

@@ -12,7 +12,7 @@ import { inspect, isDeepStrictEqual, types } from 'node:util';
 import { isPlainObject, parse, toJson } from '../../core/runtime/json.js';
 import { NonRetryableError } from '../../errors.js';
 import type { Body } from '../history/rules.js';
-import { ClientError, type Encoded, isClient, NewValues, propertiesOf } from './new-values.js';
+import { type Encoded, NewValues } from './new-values.js';
 
 /** A value whose entries a step may change. */
 export interface Part {
@@ -91,7 +91,7 @@ export class ChangeLog {
       const changes = this.since(start, part);
       const restored = changes.filter(({ step }) => step !== undefined);
       if (restored[0] === undefined) continue;
-      const entries = entriesOf(restored[0].part);
+      const entries = entriesOf(restored[0].part, true);
       const end = changes.reduce((last, { key }) => Math.max(last, Number(key) + 1), 0);
       const again = restored.find(({ key, value }) =>
         Array.isArray(part)
@@ -146,7 +146,7 @@ export class ChangedArguments {
   }
 
   /** Returns the fields of the outcome: the `changes`, and the paths of the entries whose changes are `lost`. */
-  describe(warn: (text: string) => void): { changes: string | undefined; lost: string[] | undefined } {
+  describe(): { changes: string | undefined; lost: string[] | undefined } {
     const changes: string[] = [];
     const lost: string[] = [];
     let values: NewValues | undefined;
@@ -156,14 +156,8 @@ export class ChangedArguments {
       const isRemoved = value === undefined && !(Array.isArray(part.value) && Number(key) < part.value.length);
       try {
         changes.push(toJson([path, ...(values ??= this.#newValues()).encode(isRemoved ? [key] : [key, value])]));
-      } catch (error) {
-        if (error instanceof ClientError && part.inContext && !Array.isArray(part.value)) {
-          warn(
-            `step '${this.step}' has put an object of class ${error.message} into its agent's context. A replay skips ` +
-              "the step, and cannot rebuild that object. If it is a client or belongs to a cache, give the context's " +
-              'property a leading underscore. Otherwise store plain data there.',
-          );
-        } else lost.push(pathOf(path, key));
+      } catch {
+        lost.push(pathOf(path, key));
       }
     }
     return {
@@ -233,7 +227,7 @@ export class ChangedArguments {
   *#changes(): Generator<Change> {
     for (const [path, { part, before }] of this.#parts) {
       if (this.log.isShared(part)) continue;
-      const after = entriesOf(part);
+      const after = entriesOf(part, before.size > 0);
       const logged = this.log.since(this.#start, part.value);
       const undone = new Set(
         logged.flatMap(({ key, value }) => (isDeepStrictEqual(value, after.get(key)) ? [] : [key])),
@@ -251,15 +245,32 @@ export class ChangedArguments {
   }
 }
 
-/** An `undefined` property counts as absent, as it does in a key. */
-function entriesOf(part: Part): Map<unknown, unknown> {
+/**
+ * An `undefined` property counts as absent, as it does in a key. An object that had entries before keeps them when it gets
+ * its first private property.
+ */
+function entriesOf(part: Part, hadAny = false): Map<unknown, unknown> {
   const value = (part.view ? part.view() : part.value) as object;
   if (types.isDate(value)) return new Map([[TIME, value.getTime()]]);
   if (types.isSet(value)) return new Map(value.values().map((member) => [member, true]));
   const isData = Array.isArray(value) || isPlainObject(value) || types.isMap(value);
-  if (!(isData || part.view || (part.inContext && !isClient(value)))) return new Map();
+  if (!(isData || part.view || (part.inContext && (hadAny || !isClient(value))))) return new Map();
   const entries: [unknown, unknown][] = types.isMap(value) ? [...value] : propertiesOf(value);
-  return new Map(entries.filter(([key, each]) => each !== undefined && !(part.view && String(key).startsWith('_'))));
+  const isPrivate = (key: unknown): boolean => (part.view !== undefined || !isData) && String(key).startsWith('_');
+  return new Map(entries.filter(([key, each]) => each !== undefined && !isPrivate(key)));
+}
+
+/** A getter may return a new value every time, so it has none. */
+function propertiesOf(value: object): [string, unknown][] {
+  if (Array.isArray(value)) return Object.entries(value);
+  return Object.keys(value).map((name) => [name, Object.getOwnPropertyDescriptor(value, name)?.value]);
+}
+
+/** Returns whether an instance of a class hides its state. Its other properties then make no sense alone. */
+function isClient(value: object): boolean {
+  if (ArrayBuffer.isView(value)) return true;
+  const properties = propertiesOf(value);
+  return properties.length === 0 || properties.some(([name, each]) => name[0] === '_' || typeof each === 'function');
 }
 
 function pathOf(path: string, key: unknown): string {

@@ -18,22 +18,6 @@ export type Encoded =
   | boolean
   | null;
 
-/** A value cannot be stored, because it has a client. The message is the name of that object's class. */
-export class ClientError extends TypeError {}
-
-/** A getter may return a new value every time, so it has none. */
-export function propertiesOf(value: object): [string, unknown][] {
-  if (Array.isArray(value)) return Object.entries(value);
-  return Object.keys(value).map((name) => [name, Object.getOwnPropertyDescriptor(value, name)?.value]);
-}
-
-/** Returns whether an instance of a class hides its state. Its other properties then make no sense alone. */
-export function isClient(value: object): boolean {
-  if (ArrayBuffer.isView(value)) return true;
-  const properties = propertiesOf(value);
-  return properties.length === 0 || properties.some(([name, each]) => name[0] === '_' || typeof each === 'function');
-}
-
 /** Converts the values of one outcome, in their order. */
 export class NewValues {
   /** The new ones so far, each after its members. A second use of one has only its position. */
@@ -60,8 +44,8 @@ export class NewValues {
   #encode(value: unknown): unknown {
     if (this.#paths.has(value)) return { part: this.#paths.get(value) };
     if (this.#positions.has(value)) return { again: this.#positions.get(value) };
-    if (value === undefined || isError(value)) throw new TypeError(); // a replay would take the first for a removal
-    if (typeof value === 'function') throw new ClientError('Function');
+    // A replay would take `undefined` for a removal.
+    if (value === undefined || typeof value === 'function' || isError(value)) throw new TypeError();
     if (typeof value !== 'object' && typeOf(value) === undefined) return parse(toJson(value));
     if (value === null) return value;
     const data = this.#describe(value);
@@ -79,8 +63,6 @@ export class NewValues {
     if (type === 'Map') return { map: pairs([...(value as Map<unknown, unknown>)]) };
     if (type === 'Set') return { set: this.encode(value as Set<unknown>) };
     if (type !== undefined) return recordValue(value);
-    if (isClient(value)) throw new ClientError(value.constructor?.name);
-    pairs(propertiesOf(value)); // one of which may be a client
     throw new TypeError();
   }
 
