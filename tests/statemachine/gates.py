@@ -29,6 +29,7 @@ PACKAGE = Path(machine.__file__).parent
 EXEMPT = {
     "core/cleanup_hooks.py: purge_results, level 4": "below it, deleting a result never takes more than two changes",
     "diagnostics/queue_stats.py: last_served_ms, level 5": "a query",
+    "diagnostics/tasks/actions.py: _task_actions, level 9": "queries",
     "machine.py: _execute, level 2": "below it, the operations with `when_full` add no data",
     "primitives/budgets/boundaries.py: precedes_level_4, level 4": "a query",
     "primitives/budgets/reservations.py: shortage, level 4": "`record_refusal` has the same gate",
@@ -38,6 +39,8 @@ EXEMPT = {
     "primitives/groups/retrying.py: reopen, level 8": "below it, no group is discarded",
     "primitives/histories/waits.py: is_withdrawn_by_worker, level 8": "queries, and the reason in an error",
     "primitives/queues/operations/cancellation_handlers.py: cancellations, level 4": "a query",
+    "primitives/tasks/costs.py: is_complete, level 9": "queries",
+    "primitives/tasks/failure_handlers.py: _failed_task_view, level 9": "a query",
     "primitives/tasks/hooks.py: starts_over, level 8": "below it, there is no hook and no undone history",
     # These change results, but only at 256 MiB and at 250,000 records. A unit test lowers each limit instead.
     "idempotency/state.py: ensure_capacity, level 2": "test_level_1_evicts_the_oldest_records_after_two_minutes",

@@ -12,14 +12,17 @@ from typing import Any
 from runstate_statemachine.idempotency.state import RESPONSES
 from runstate_statemachine.machine import BUSY_WORK
 from runstate_statemachine.primitives.budgets.spending import BY_TAG, IDLE_VALUES
+from runstate_statemachine.primitives.budgets.task_costs import COSTS
 from runstate_statemachine.primitives.groups.notifications import NOTIFICATIONS
 from runstate_statemachine.primitives.job_waits.state import ENDED
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.streams.state import STREAMS
+from runstate_statemachine.primitives.streams.state import BYTES_MAX, STREAMS
+from runstate_statemachine.primitives.tasks.hooks import HOOKS
 from runstate_statemachine.primitives.tasks.waking import PROGRESS
 from runstate_statemachine.runs.tombstones import TOMBSTONES
 from runstate_statemachine.schema.types import time_text
 from tests.statemachine.compatibility.logs import Log, LogDriver
+from tests.statemachine.primitives.tasks.test_hooks import Bookings
 from tests.statemachine.support.driver import Result
 from tests.statemachine.support.family import Family
 
@@ -271,6 +274,79 @@ def full_stream_passes_on_no_question(scene: Scene) -> None:
     assert "question" not in [part.kind for each in streams for part in each.tail.parts]
 
 
+def failed_undo_keeps_no_run_and_outlasts_a_cancellation(scene: Scene) -> None:
+    trips = Bookings(scene.driver, "UNDO")
+    task = trips.reserve()
+    trips.fail(task)
+    job = trips.take_hook()
+    trips.fail(job)
+    cancelled = scene.do("tasks.cancel", task_id=job, idempotency=("cancel", bytes(16)))  # which stores the label
+    assert (cancelled["label"], trips.rows(HOOKS)) == (f"hook of {task}", 1)
+    trips.stop()
+    assert trips.purge(trips.run)["purged"] == 1
+
+
+def members_outlive_an_owner_that_is_undone(scene: Scene) -> None:
+    trips = Bookings(scene.driver, "UNDO")
+    lead = trips.reserve()
+    _, (member,) = trips.gather(lead, "a")
+    trips.pause(member)
+    trips.fail(lead)
+    assert trips.state(member) == "PAUSED"
+
+
+def task_succeeds_despite_an_unread_offer(scene: Scene) -> None:
+    family = Family(scene.driver)
+    task = family.start("chat")
+    scene.do("tasks.send", task_id=task, topic="chat", data="Hi", offer=True)
+    family.complete(task)
+    assert family.state(task) == "SUCCEEDED"
+
+
+def completion_ends_a_run_that_serves_another_request(scene: Scene) -> None:
+    scene.do("tasks.submit", **scene.where, task_key="a")
+    delivery = scene.take()
+    request = scene.do("scopes.create", parent_id=scene.run, key="request")["id"]
+    scene.do("tasks.submit", scope_id=request, mailbox_id=scene.queue, task_key="b")
+    scene.do("messages.complete", finish_scope_id=scene.run, **delivery)
+    assert scene.driver.ask("scopes.get", scope_id=scene.run)["storedState"] == "COMPLETED"
+
+
+def task_has_no_cost_from_a_call_or_an_import(scene: Scene) -> None:
+    task = scene.do("tasks.submit", **scene.where, task_key="a")["taskId"]
+    scene.do("budgets.create", name="usd", currency="USD", scale=2, limit_minor="100")
+    call = {"task_id": task, "model": "gpt-4o", "requirements": {"budgets": [{"name": "usd", "reserve": "0.16"}]}}
+    hold = scene.do("holds.acquire", scope_id=scene.run, **call, **WORKER)
+    scene.do("holds.settle", hold_id=hold["holdId"], token=hold["token"], budgets=[{"name": "usd", "amount": "0.01"}])
+    origin = {"at": "2025-12-31T00:00:00Z", "attempt": 1, "generation": 1, "delivery": 1, "holder": "ann"}
+    record = {"number": 1, "kind": "model", "body": "", "cost": "0.0004", **origin}
+    scene.do("tasks.restore-steps", task_id=task, history_id="tsk_old", last_record=1, records=[record])
+    assert len(scene.driver.first.store.rows(COSTS)) == 0
+
+
+def reasoning_can_fill_a_stream(scene: Scene) -> None:
+    family = Family(scene.driver)
+    delivery = family.deliveries[family.start("lead")]
+    outcomes = []
+    for number in range(1, BYTES_MAX // 30_000 + 2):
+        stream = {"first": number, "pieces": [{"key": "a", "kind": "reasoning", "text": "x" * 30_000}]}
+        write = {"messageId": delivery["message_id"], "token": delivery["token"], "stream": stream}
+        outcomes += scene.do("streams.append", writes=[write])["outcomes"]
+    assert outcomes[-1] == "full"
+
+
+def bulk_retry_counts_orphans(scene: Scene) -> None:
+    family = Family(scene.driver)
+    family.complete(fail_children(family, 1))
+    assert scene.do("tasks.retry-many", scope_id=family.run, limit=100)["orphans"] == 1
+
+
+def cron_step_can_exceed_its_field(scene: Scene) -> None:
+    scene.do(
+        "timers.declare", scope_id=scene.run, name="n", cron="*/90 * * * *", first_ms=scene.driver.wall_ms + 60_000
+    )
+
+
 SCENARIOS = {
     1: [stored_response_keeps_a_large_payload],
     2: [retry_ignores_the_generations_of_purged_keys],
@@ -295,6 +371,16 @@ SCENARIOS = {
         repeated_submission_does_not_look_at_its_parent,
         answer_does_not_look_for_a_discarded_step,
         full_stream_passes_on_no_question,
+    ],
+    8: [
+        failed_undo_keeps_no_run_and_outlasts_a_cancellation,
+        members_outlive_an_owner_that_is_undone,
+        task_succeeds_despite_an_unread_offer,
+        completion_ends_a_run_that_serves_another_request,
+        task_has_no_cost_from_a_call_or_an_import,
+        reasoning_can_fill_a_stream,
+        bulk_retry_counts_orphans,
+        cron_step_can_exceed_its_field,
     ],
 }
 
