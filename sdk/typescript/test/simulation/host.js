@@ -26,6 +26,7 @@ async function bundle() {
     format: 'cjs',
     external: ['@langchain/core', '@opentelemetry/api', '@pydantic/genai-prices'],
     supported: { 'dynamic-import': false }, // a real import would end at a time that the simulator does not control
+    logOverride: { 'empty-import-meta': 'silent' }, // the SDK uses `__filename` instead
     write: false,
   });
   await stop();
