@@ -219,4 +219,8 @@ PAST_FAULTS = {
         "agent(parallel(sequence(loop(once()), once()), timer()))",
         "--mode typescript --style bare-branches --seed 1",
     ),
+    "model_call_takes_the_permit_of_a_retry": (
+        "agent(parallel(call(agent(raise_(outage='fatal'))), model(takes=3), effect(), settles=True, permits=2))",
+        "",
+    ),
 }

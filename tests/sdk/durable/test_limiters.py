@@ -160,6 +160,21 @@ def test_a_passing_error_runs_again_although_a_later_one_is_final(scene):
     assert site.requests == Counter([0, 0, 1, 2])
 
 
+def test_a_clean_up_whose_model_call_always_differs_uses_up_the_attempts(scene):
+    site = Site(1)
+
+    async def book():
+        try:
+            await site.fetch(1)
+        except ConnectionError:
+            await site.fetch(2)
+            await scene.ask("apology", f"number {sum(scene.paid)}")
+            raise
+
+    assert "no page 1" in scene.run(lambda: asyncio.gather(site.fetch(0), book()), attempts=2, **STUCK)
+    assert sum(scene.paid) == 3  # two in the second attempt, before and after its restart
+
+
 def test_an_error_that_one_permit_has_made_final_names_the_remedy(scene):
     site = Site(0)
 

@@ -51,10 +51,14 @@ def after_error(routine: Routine, error: BaseException) -> bool:
             if isinstance(error, RetryLater) and not is_early:
                 begin_polls(execution.store, routine.numbers)
             failures = [] if ends_attempt(error) else _find_causes(routine, error)
-            is_left_over = _are_left_over(routine, failures) and not is_final(execution, error)
+            causes = failures + routine.results.followed_failures(error)
+            # An error that has been kept was due to run again, which a final one is after a retry.
+            was_due = not ends_attempt(error) and _are_kept(routine, causes)
+            is_due = was_due or (bool(failures) and not is_final(execution, error))
+            is_left_over = is_due and _has_advanced_after_failure(routine)
             if is_left_over:
                 _release_last_kept(routine)
-            _doubt(routine, failures + routine.results.followed_failures(error))
+            _doubt(routine, causes)
     except RunstateError as full:
         execution.end.stop(full)
         return True
@@ -174,15 +178,22 @@ def _find_causes(routine: Routine, error: BaseException) -> list[Record]:
     return [] if call is None else [call]
 
 
-def _are_left_over(routine: Routine, failures: list[Record]) -> bool:
-    """Return whether a routine that has failed before has made progress, and has raised only errors from back then.
+def _has_advanced_after_failure(routine: Routine) -> bool:
+    """Return whether a routine that has failed before has made progress, and has met no new failure.
 
     A handler that collects errors may raise one at a time. Each would otherwise use an attempt for the same outage.
     """
     history = routine.execution.store.history
     new = [each for each in history.records_in(routine.number) if each.number > routine.replay.newest]
-    has_advanced = any(each.kind != "note" for each in new) and not any(each.failed for each in new)
-    return has_advanced and bool(failures and history.notes_in(routine.number, "doubts"))
+    # A model call that differs in every pass would restart the job, and be paid for, without end.
+    idle = ("note", "model") if history.notes_in(routine.number, "unrepeated") else ("note",)
+    has_advanced = any(each.kind not in idle for each in new) and not any(each.failed for each in new)
+    return has_advanced and bool(history.notes_in(routine.number, "doubts"))
+
+
+def _are_kept(routine: Routine, failures: list[Record]) -> bool:
+    kept = routine.execution.store.history.listed_in(routine.number, "keeps")
+    return bool(failures) and all(each.number in kept for each in failures)
 
 
 def _release_last_kept(routine: Routine) -> None:
@@ -195,9 +206,8 @@ def _doubt(routine: Routine, failures: list[Record]) -> None:
     """Note the failures that a routine has raised. Without branches, every later call depends on them."""
     store = routine.execution.store
     numbers = sorted({each.number for each in failures})
-    are_kept = store.history.listed_in(routine.number, "keeps").issuperset(numbers)
     # Only the error that was raised last is withheld alone, so another one may have been kept without need.
-    is_final = are_kept and numbers[-1:] == store.history.raised_in(routine.number)[-1:]
+    is_final = _are_kept(routine, failures) and numbers[-1:] == store.history.raised_in(routine.number)[-1:]
     if numbers and routine.has_branches and not is_final:
         store.append("note", routine.number, {"doubts": numbers})
     elif failures and routine.number == HANDLER:

@@ -259,6 +259,9 @@ def _end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) -
     hints = _hints(call, is_certain=is_certain)
     if call.execution.check != "result" and (tail := routine.replay.to_discard_if_stuck()):
         store.discard_tails(tail)
+        if store.history.notes_in(routine.number, "keeps"):
+            with suppress(RunstateError):  # a full history fails at its next call
+                store.append("note", routine.number, {"unrepeated": True})
         report(
             f"job {call.execution.task_id} restarts and pays again from {describe(tail[0])} on, because its handler "
             f"did not repeat that call. {' '.join([cause, *hints])}"

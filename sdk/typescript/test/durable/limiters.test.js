@@ -103,6 +103,21 @@ describe('a passing error under a limiter', { concurrency: true }, () => {
     assert.deepEqual(site.requests.toSorted(), [0, 0, 1, 2, 3]);
   });
 
+  test('uses up the attempts if the model call of its clean-up always differs', async (scene) => {
+    const site = makeSite(1);
+    const book = async () => {
+      await site.fetch(3);
+      await site.fetch(1).catch(async (error) => {
+        await site.fetch(2);
+        await scene.ask('apology', `number ${scene.paid[0]}`);
+        throw error;
+      });
+    };
+    const error = await scene.run(() => Promise.all([site.fetch(0), book()]), { attempts: 2, ...STUCK });
+    assert.match(error, /no page 1/);
+    assert.equal(scene.paid[0], 3); // two in the second attempt, before and after its restart
+  });
+
   test('names the remedy if one permit has made it final', async (scene) => {
     const site = makeSite(0);
     const error = await scene.run(() => throwFirst(limited(site.fetch, 1)), { attempts: 2 });

@@ -42,9 +42,13 @@ export function afterError(routine: Routine, error: unknown): boolean {
     routine.results.afterError(error, { isRefusal, isEarly });
     if (error instanceof RetryLater && !isEarly) beginPolls(store, routine.numbers);
     const failures = endsAttempt(error) ? [] : findCauses(routine, error);
-    const isLeftOver = areLeftOver(routine, failures) && !isFinal(routine.execution, error);
+    const causes = [...failures, ...routine.results.followedFailures(error)];
+    // An error that has been kept was due to run again, which a final one is after a retry.
+    const wasDue = !endsAttempt(error) && areKept(routine, causes);
+    const isDue = wasDue || (failures.length > 0 && !isFinal(routine.execution, error));
+    const isLeftOver = isDue && hasAdvancedAfterFailure(routine);
     if (isLeftOver) releaseLastKept(routine);
-    doubt(routine, [...failures, ...routine.results.followedFailures(error)]);
+    doubt(routine, causes);
     if (isLeftOver) end.stop(new Restart('another of its failed calls has yet to run again'));
     return isLeftOver;
   } catch (full) {
@@ -152,15 +156,22 @@ function findCauses(routine: Routine, error: unknown): HistoryRecord[] {
 }
 
 /**
- * Returns whether a routine that has failed before has made progress, and has thrown only errors from back then.
+ * Returns whether a routine that has failed before has made progress, and has met no new failure.
  *
  * A handler that collects errors may throw one at a time. Each would otherwise use an attempt for the same outage.
  */
-function areLeftOver({ number, replay, execution }: Routine, failures: readonly HistoryRecord[]): boolean {
+function hasAdvancedAfterFailure({ number, replay, execution }: Routine): boolean {
   const { history } = execution.store;
   const added = history.recordsIn(number).filter((record) => record.number > replay.newest);
-  const hasAdvanced = added.some(({ kind }) => kind !== 'note') && !added.some(({ failed }) => failed);
-  return hasAdvanced && failures.length > 0 && history.notesIn(number, 'doubts').length > 0;
+  // A model call that differs in every pass would restart the job, and be paid for, without end.
+  const idle = history.notesIn(number, 'unrepeated').length > 0 ? ['note', 'model'] : ['note'];
+  const hasAdvanced = added.some(({ kind }) => !idle.includes(kind)) && !added.some(({ failed }) => failed);
+  return hasAdvanced && history.notesIn(number, 'doubts').length > 0;
+}
+
+function areKept(routine: Routine, failures: readonly HistoryRecord[]): boolean {
+  const kept = routine.execution.store.history.listedIn(routine.number, 'keeps');
+  return failures.length > 0 && failures.every(({ number }) => kept.has(number));
 }
 
 /** Lets the next pass withhold the error that turns.ts has kept last, now that another one is gone. */
@@ -171,10 +182,9 @@ function releaseLastKept({ number, execution: { store } }: Routine): void {
 /** Notes the failures that a routine has thrown. Without branches, every later call depends on them. */
 function doubt(routine: Routine, failures: readonly HistoryRecord[]): void {
   const { job, store } = routine.execution;
-  const kept = store.history.listedIn(routine.number, 'keeps');
   const doubts = failures.map(({ number }) => number);
   // Only the error that was thrown last is withheld alone, so another one may have been kept without need.
-  const isFinal = kept.isSupersetOf(new Set(doubts)) && doubts.at(-1) === store.history.thrownIn(routine.number).at(-1);
+  const isFinal = areKept(routine, failures) && doubts.at(-1) === store.history.thrownIn(routine.number).at(-1);
   if (doubts.length > 0 && routine.hasBranches && !isFinal) store.appendNote(routine.number, { doubts });
   else if (failures.length > 0 && routine.number === HANDLER) {
     const first = Math.min(...failures.map(({ ends, number }) => ends || number));

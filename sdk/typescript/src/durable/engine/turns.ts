@@ -174,6 +174,9 @@ function endStuckReplay(routine: Routine, call: NotedCall | undefined): Error {
   const tail = check === 'result' ? [] : replay.toDiscardIfStuck();
   if (tail[0] !== undefined) {
     store.discardTails(tail);
+    const note = { unrepeated: true };
+    const hasKept = store.history.notesIn(routine.number, 'keeps').length > 0;
+    if (hasKept && store.hasRoomFor(note)) store.appendNote(routine.number, note); // a full history fails at its next call
     job.space.session.warn(
       `job ${job.taskId} restarts and pays again from ${describe(tail[0])} on, because its handler did not repeat ` +
         `that call. ${cause}`,
