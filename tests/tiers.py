@@ -32,6 +32,7 @@ SLOW_FOLDERS = {
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
 SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
+NEWEST_ARCHIVE = max(path.stem for path in TESTS.glob("sdk/durable/released/*.zip"))
 # The commit tier has the slow tests whose IDs begin with one of these patterns. It imports only the files that match
 # the part before `::`, so that it needs no more than the `dev` extra.
 COMMIT_TIER = [
@@ -39,11 +40,12 @@ COMMIT_TIER = [
     r"tests/api/cli/export/test_round_trip.py",
     r"tests/api/cli/test_(main|meter_checks|rollback_window).py",
     rf"tests/integration/storage/test_baseline_data.py::.*\[{baseline_id(LAST_LEVEL)} at level {LAST_LEVEL}",
+    rf"tests/sdk/durable/history/test_released.py::.*-{NEWEST_ARCHIVE}\]",
     rf"tests/statemachine/test_released_logs.py::.*\[{LAST_LEVEL}-(gates|scripts|random)",
     rf"tests/statemachine/test_released_logs.py::.*\[{ROLLING_LEVELS[0]}-(gates|random)",
     r"tests/statemachine/test_two_builds.py::test_constants",
     r"tests/test_released_names.py",
-    r"tests/typescript/test_suite.py::test_slow_group\[(queues|limits)\]",
+    r"tests/typescript/test_suite.py::test_slow_group\[(queues|limits|durable)\]",
 ]
 # These files take much longer than the others. They run first, because a core would be idle if they ran last.
 LONG_FILES = {

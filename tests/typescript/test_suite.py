@@ -28,6 +28,7 @@ def find(*patterns: str) -> list[Path]:
 SLOW_GROUPS = {
     "queues": find("queues/*", "slow/queues*"),
     "limits": find("limits/*", "llm/*", "slow/merging", "slow/overload", "slow/verbs"),
+    "durable": find("durable/*/*"),
     "client": find(
         "runs/*",
         "core/transport/*",

@@ -19,11 +19,7 @@ from tests.sdk.durable.released.calls import model_calls  # noqa: E402
 
 BEFORE_DURABLE_JOBS = {"0.1.0"}
 BEFORE_EXPORTED_JOBS = {"0.2.0", "0.3.0", "0.3.0-2", "0.4.0", "0.5.0", "0.6.0"}
-*OLDER, NEWEST = archives.releases()
-ARCHIVES = [*(pytest.param(name, marks=pytest.mark.slow) for name in OLDER), NEWEST]
-WITH_EXPORTED_JOBS = [
-    each for name, each in zip(archives.releases(), ARCHIVES, strict=True) if name not in BEFORE_EXPORTED_JOBS
-]
+WITH_EXPORTED_JOBS = [name for name in archives.releases() if name not in BEFORE_EXPORTED_JOBS]
 # Formats 1 to 4. The archives from 0.6.0 on have unfinished failure hooks, which an export refuses.
 EXPORTED = ["0.2.0", "0.3.0-2", "0.4.0", "0.5.0"]
 
@@ -74,12 +70,14 @@ def edit(folder, edits):
         (folder / name).write_text(before + new + after)
 
 
-@pytest.mark.parametrize("version", ARCHIVES)
+@pytest.mark.slow
+@pytest.mark.parametrize("version", archives.releases())
 def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
     stored = extract(version, worker, tmp_path)
     archives.check(stored, archives.resume(tmp_path, worker, stored))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", WITH_EXPORTED_JOBS)
 def test_replays_the_exported_jobs_of_a_release(version, worker, tmp_path):
     stored = extract(version, worker, tmp_path)["replayed"]
