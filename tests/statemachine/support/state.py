@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import astuple
 from typing import Any
 
+from runstate_statemachine.primitives.streams.state import CHUNKS
 from runstate_statemachine.store.agent_index import AgentLeasesIndex, SpaceOwnerIndex
 from runstate_statemachine.store.deadline_index import DeadlineIndex
 from runstate_statemachine.store.dispatch_index import DispatchIndex
@@ -104,8 +105,13 @@ def underestimated(store: Store) -> list[tuple[str, Any]]:
         for rows in store._rows.values()
         if rows.table.space is not None
         for record in rows.all()
-        if 4 * rows.table.weight(record) < len(encode_record(record))
+        if 4 * _charged(rows.table, record) < len(encode_record(record))
     ]
+
+
+def _charged(table: Table[Any], record: Any) -> int:
+    """A stream's head is charged for the text of its chunks."""
+    return table.weight(record) + (record.size if table is CHUNKS else 0)
 
 
 def overdue(store: Store, clock: str, now_ms: int) -> list[tuple[int, str, Any]]:
