@@ -213,7 +213,7 @@ PAST_FAULTS = {
         "agent(draft(), catch(parallel(sequence(effect(takes=0.3), effect(queued=True)), step(sequence("
         "effect(takes=0.7), flaky_effect())), paid(queued=True), sequence(effect(), delay(varies=True), model()), "
         "is_group=True, permits=2)), raise_(queued=True, outage='fatal'), queue='shipped')",
-        "--style fan-outs --seed 414009 --incident deploy@30",
+        "--style fan-outs --seed 7",
     ),
     "pause_leaves_a_call_that_has_just_begun": (
         "agent(parallel(sequence(loop(once()), once()), timer()))",
