@@ -223,4 +223,12 @@ PAST_FAULTS = {
         "agent(parallel(call(agent(raise_(outage='fatal'))), model(takes=3), effect(), settles=True, permits=2))",
         "",
     ),
+    "result_after_an_error_cancels_work_that_had_begun": (
+        "agent(saga(parallel(paid(), paid(), step(flaky_effect()), effect(), permits=2)))",
+        "--mode threads --style fan-outs --seed 503676",
+    ),
+    "replay_begins_work_that_was_cancelled": (
+        "agent(saga(parallel(model(), model(), flaky_effect(), model(), model(), effect(), permits=3)))",
+        "--mode threads --style fan-outs --seed 3",
+    ),
 }

@@ -3,6 +3,7 @@
 | Method | When | Why |
 | --- | --- | --- |
 | `ThreadPoolExecutor.submit` | `install` | A work item has one owner, so it gets its submitter's context. |
+| `ThreadPoolExecutor.shutdown` | `install` | A replay must cancel the same work as the first run. |
 | `Thread.start` | `install` | A thread can serve anybody, so it gets no owner. It notes who has started it. |
 | `_put`, `_get` in `queue` and `asyncio` | `install` | The reader of a queue notes whose work it has taken. |
 | `_transport_for_url` in httpx and httpx2 | meter | A model call passes through its meter. |
@@ -35,11 +36,10 @@ from types import MethodType
 from typing import Any
 
 from runstate._core.runtime import native
-from runstate._core.runtime.signals import wait_blocking
 from runstate._core.work.call_tracking import resuming, save_variables, setting
 from runstate._core.work.job_context import JOB, POOL_JOB, JobContext, is_settled
-from runstate.durable.engine.calls import seconds_to_spread
-from runstate.durable.state.routines import ROUTINE, Execution, Routine, outside_history
+from runstate.durable.engine.pooled_work import PooledWork, cancel_queued_work
+from runstate.durable.state.routines import ROUTINE, Execution, outside_history
 from runstate.runs.run import POOL_USE, USE, Run, Use, used_run
 
 FIELDS_MAX = 32  # of a queue's item, among which a reply is looked for
@@ -68,6 +68,7 @@ def patch(kind: type, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> N
 def install() -> None:
     """Patch thread pools, threads and queues. Call this before a job or a `use` block begins."""
     patch(ThreadPoolExecutor, "submit", _wrap_submit)
+    patch(ThreadPoolExecutor, "shutdown", _wrap_shutdown)
     patch(threading.Thread, "start", _wrap_start)
     for module in (queue, asyncio):
         for kind in (module.Queue, module.LifoQueue, module.PriorityQueue):
@@ -155,9 +156,11 @@ def _wrap_submit(submit: Callable[..., Future[Any]]) -> Callable[..., Future[Any
         work = partial(function, *args, **kwargs)
         # A thread that `submit` starts belongs to the pool, so it must see neither an owner nor a starter.
         if has_owner() or IN_FAKE_JOB.get():
-            future = Context().run(submit, pool, partial(copy_context().run, _run_for_owner, work))
-            if (routine := ROUTINE.get()) is not None:
-                vars(future)["set_running_or_notify_cancel"] = partial(_start_work, _weak(routine), _weak(future))
+            work = partial(_run_for_owner, work)
+            if (routine := ROUTINE.get()) is None:
+                return Context().run(submit, pool, partial(copy_context().run, work))
+            future = PooledWork(routine, pool, function)
+            future.follow(Context().run(submit, pool, partial(copy_context().run, future.run, work)))
             return future
         work = partial(_run_without_owner, work, STARTER.get(), has_context=not is_stray())
         with setting(STARTER, None):  # other libraries' patches of `submit` need the rest of the context
@@ -166,13 +169,11 @@ def _wrap_submit(submit: Callable[..., Future[Any]]) -> Callable[..., Future[Any
     return submit_for_owner
 
 
-def _start_work(routine_of: Callable[[], Routine | None], future_of: Callable[[], Future[Any] | None]) -> bool:
-    """After an error in a durable job, keep queued work cancellable for a moment, as `Executor.map` needs."""
-    future = future_of()
-    assert future is not None  # the pool is calling its method
-    if (routine := routine_of()) is not None and not future.cancelled() and (seconds := seconds_to_spread(routine)):
-        wait_blocking(routine.execution.end.closed, seconds)
-    return type(future).set_running_or_notify_cancel(future)
+def _wrap_shutdown(shutdown: Callable[..., None]) -> Callable[..., None]:
+    def shutdown_as_recorded(pool: ThreadPoolExecutor, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        shutdown(pool, wait, cancel_futures=cancel_futures and cancel_queued_work(pool))
+
+    return shutdown_as_recorded
 
 
 def _run_for_owner[T](work: Callable[[], T]) -> T:

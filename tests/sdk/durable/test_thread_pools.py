@@ -1,6 +1,7 @@
 """The work that a durable job submits to any pool belongs to that job. That of a plain thread is refused."""
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,7 +11,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, step, testing, use
 from runstate.durable.engine import gate
 from tests.sdk.durable.history.old_histories import OldHistory
-from tests.sdk.durable.scene import define
+from tests.sdk.durable.scene import define, wait_for
 from tests.sdk.support.workers import serving
 
 
@@ -45,6 +46,80 @@ def test_a_tool_in_a_frameworks_pool_waits_and_is_not_repeated_after_a_failure(s
     scene.job.send("approval", 12)
     assert scene.finish() == ["sent", "refunded"]
     assert scene.effects == ["email", "refund 12"]
+
+
+def cancel_each(pool, futures):
+    for future in futures:
+        future.cancel()
+
+
+def shut_down(pool, futures):
+    pool.shutdown(wait=False, cancel_futures=True)
+
+
+@pytest.mark.parametrize("cancel", [cancel_each, shut_down])
+@pytest.mark.parametrize("replay_cancels", ["earlier", "later"])
+def test_a_replay_cancels_the_same_work_as_the_first_run(scene, cancel, replay_cancels):
+    has_cancelled = threading.Event()
+
+    @step
+    def fetch(page):
+        scene.effects.append(page)
+        if page == 1:
+            has_cancelled.wait(HANG_SECONDS)
+
+    def solve(_):
+        has_cancelled.clear()
+        is_replay = not scene.first_time("pass")
+
+        def work(page):
+            if is_replay and replay_cancels == "earlier":
+                has_cancelled.wait(HANG_SECONDS)
+            fetch(page)
+
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(work, page) for page in range(4)]
+            if not is_replay:
+                wait_for(lambda: 1 in scene.effects)
+            elif replay_cancels == "later":
+                futures[1].result()
+                time.sleep(0.05)  # in which the pool's thread takes the next page
+            cancel(pool, futures)
+            has_cancelled.set()
+        runstate.receive("approval")
+        return [future.cancelled() for future in futures]
+
+    scene.job = define(scene.client, scene.name, solve).send("site")
+    scene.pause()
+    scene.job.send("approval", True)
+    assert (scene.finish(), scene.effects) == ([False, False, True, True], [0, 1])
+
+
+def test_work_that_an_error_has_cancelled_runs_in_the_retry_and_in_each_later_replay(scene):
+    has_failed = threading.Event()
+
+    @step
+    def fetch(page):
+        if page == 0 and scene.first_time("outage"):
+            wait_for(lambda: 1 in scene.effects)
+            raise ConnectionError("the site is down")
+        scene.effects.append(page)
+        has_failed.wait(HANG_SECONDS)  # so its outcome follows the cancellation
+        return page
+
+    def solve(_):
+        with ThreadPoolExecutor(2) as pool:
+            try:
+                pages = list(pool.map(fetch, range(4)))
+            finally:
+                has_failed.set()
+        runstate.receive("approval")
+        return pages
+
+    scene.job = define(scene.client, scene.name, solve, attempts=2).send("site")
+    scene.pause()
+    scene.job.send("approval", True)
+    assert (scene.finish(), sorted(scene.effects)) == ([0, 1, 2, 3], [0, 1, 2, 3])
 
 
 def test_without_thread_pools_a_replay_repeats_the_work_in_its_run(scene):

@@ -14,6 +14,7 @@ PATCHES = "runstate.runs.patches"
 QUEUES = [kind for module in (queue, asyncio) for kind in (module.Queue, module.LifoQueue, module.PriorityQueue)]
 METHODS = [
     (ThreadPoolExecutor, "submit"),
+    (ThreadPoolExecutor, "shutdown"),
     (threading.Thread, "start"),
     *((kind, name) for kind in QUEUES for name in ("_put", "_get")),
 ]
