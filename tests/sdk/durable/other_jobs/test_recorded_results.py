@@ -191,7 +191,8 @@ def test_a_replay_that_omits_a_parallel_result_diverges(scene, agents):
 @pytest.mark.parametrize("has_own_timer", [False, True])
 def test_a_polling_loop_costs_one_note_and_replays_quickly(scene, agents, has_own_timer):
     async def look(job):
-        seconds = HANG_SECONDS if scene.again else 0.02  # a timer that fired in a slow replay would add a note
+        # A timer would add a note if it fired in a slow replay, or while the result is being recorded.
+        seconds = HANG_SECONDS if agents.released else 0.02
         with suppress(runstate.TimeoutError, asyncio.TimeoutError):
             return await (asyncio.wait_for(job.aresult(), seconds) if has_own_timer else job.aresult(timeout=0))
 
