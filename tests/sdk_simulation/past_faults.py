@@ -231,4 +231,8 @@ PAST_FAULTS = {
         "agent(saga(parallel(model(), model(), flaky_effect(), model(), model(), effect(), permits=3)))",
         "--mode threads --style fan-outs --seed 3",
     ),
+    "error_overtakes_a_send_after_an_import": (
+        "agent(catch(parallel(step(flaky_effect()), call(agent(effect())), is_group=True)), approval())",
+        "--seed 1 --incident move@10",
+    ),
 }

@@ -85,29 +85,43 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     """Return the JSON data of a step's result, or raise its error: the recorded one, or else after running it."""
     call = DurableCall(routine, blocking=blocking)
     routine.note_work(step.name)
-    outcome, cause = await call.guard(replay_or_run(call, step))
+    corrected = None
+
+    async def correct_ids(outcome: Record) -> None:
+        """This can take a request. After the outcome's turn, that would let the later records overtake it."""
+        nonlocal corrected
+        if step.after_import is not None and outcome.number in call.store.imported and not outcome.failed:
+            corrected = await step.after_import(_data_of(call, outcome))
+
+    outcome, cause = await call.guard(replay_or_run(call, step, before_outcome=correct_ids))
     if outcome.failed:
         error = exceptions.rebuild(outcome.body["error"])
         routine.errors.append((error, outcome))
         raise_recorded(mark_final(error) if outcome.body.get("listed") else error, cause)
-    body = outcome.body
-    data = call.store.value_of(body["stored"]) if "stored" in body else json.loads(body["value"])
-    if step.after_import is not None and outcome.number in call.store.imported:
-        with routine.busy_with():  # or a wait in another branch would cut this one off at every wake
-            data = await step.after_import(data)
+    data = _data_of(call, outcome) if corrected is None else corrected
     if step.sent_job is not None:
         with call.store.lock:
             routine.results.note_sent(step.sent_job(data), outcome)
-    return tags.Tagged(data, body["types"]) if "types" in body else data
+    return tags.Tagged(data, outcome.body["types"]) if "types" in outcome.body else data
+
+
+def _data_of(call: DurableCall, outcome: Record) -> Any:
+    body = outcome.body
+    return call.store.value_of(body["stored"]) if "stored" in body else json.loads(body["value"])
 
 
 async def replay_or_run(
-    call: DurableCall, step: Step, before_run: Callable[[], None] = lambda: None
+    call: DurableCall,
+    step: Step,
+    before_run: Callable[[], None] = lambda: None,
+    *,
+    before_outcome: turns.Preparation | None = None,
 ) -> tuple[Record, Exception | None]:
     """Return the outcome of a step, and the error that it has just raised. `before_run` may refuse to run it."""
     made = Made("step", step.name, lambda: step.arguments)
     body, outcome = match(call, made, step.identity, traits=step.traits, short_identity=step.short_identity)
-    await replay(call, call.start, outcome, on_outcome=partial(call.check_changes, lambda: _restore(step, outcome)))
+    restore = partial(call.check_changes, lambda: _restore(step, outcome))
+    await replay(call, call.start, outcome, before_outcome=before_outcome, on_outcome=restore)
     if outcome is not None:
         return outcome, None
     before_run()
@@ -155,9 +169,14 @@ def has_step(routine: Routine, identity: str) -> bool:
         return routine.replay.would_match(hash_args(["step", identity]))
 
 
-async def replay(call: DurableCall, *records: Record | None, on_outcome: Callable[[], None] = lambda: None) -> None:
+async def replay(
+    call: DurableCall,
+    *records: Record | None,
+    before_outcome: turns.Preparation | None = None,
+    on_outcome: Callable[[], None] = lambda: None,
+) -> None:
     """Return a call's records in their turns. If its caller has given up before, it must do so again."""
-    await turns.play(call, *records, on_outcome=on_outcome)
+    await turns.play(call, *records, before_outcome=before_outcome, on_outcome=on_outcome)
     if records[-1] is not None and call.gave_up_after is not None:
         await turns.outlast(call, call.gave_up_after)
 

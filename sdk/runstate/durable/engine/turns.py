@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NoReturn
 
@@ -52,16 +52,25 @@ STARTS_OVER = (
 )
 NEEDS_OWN_BUILD = "give that code a RUNSTATE_BUILD of its own, and retry the job, which keeps its answers"
 
+type Preparation = Callable[[Record], Awaitable[None]]
 
-async def play(call: DurableCall, *records: Record | None, on_outcome: Callable[[], None] = lambda: None) -> None:
+
+async def play(
+    call: DurableCall,
+    *records: Record | None,
+    before_outcome: Preparation | None = None,
+    on_outcome: Callable[[], None] = lambda: None,
+) -> None:
     """Return each record in its turn. A cancelled caller's are skipped, or they would block the others.
 
-    `on_outcome` runs before another thread gets its turn.
+    The outcome waits for its turn once `before_outcome` has returned. `on_outcome` runs before another thread's turn.
     """
     left = [record for record in records if record is not None]
     outcome = left[-1] if left and left[-1].kind not in STARTS else None
     try:
         while left:
+            if left[0] is outcome and before_outcome is not None:
+                await before_outcome(outcome)
             await take_turn(call, left[0])
             if left[0] is outcome:
                 on_outcome()

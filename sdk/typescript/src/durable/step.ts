@@ -84,19 +84,25 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
     isReplayed = false;
     return finishStep(routine, step, match, call);
   };
-  const outcome = await replayOr(routine, made, [step.identity], finish, step.traits);
-  const { number, failed, body } = outcome;
   const { store } = routine.execution;
+  const read = ({ body }: HistoryRecord): unknown =>
+    resultOf(step, body, body.stored && store.storedValue(body.stored));
+  let corrected: Promise<unknown> | undefined;
+  // This can take a request. After the outcome's turn, that would let the later records overtake it.
+  const correctIds = (recorded: HistoryRecord): Promise<unknown> | undefined => {
+    if (!step.afterImport || !store.imported.has(recorded.number) || recorded.failed) return undefined;
+    // It counts as running, or a wait in another branch would cut this one off at every wake.
+    corrected = regions.getStore()!.track(Promise.resolve(step.afterImport(read(recorded))));
+    return corrected.catch(() => {}); // the caller gets the error in its turn
+  };
+  const outcome = await replayOr(routine, made, [step.identity], finish, step.traits, correctIds);
+  const { failed, body } = outcome;
   // Another branch may have made the change. Only a replay can tell, in which that branch makes it again.
   const certain = failed || routine.hasBranches ? undefined : (body.lost as string[] | undefined)?.[0];
   const lost = isReplayed ? step.changes?.restore(body) : certain;
   if (lost !== undefined) routine.refuseChanges(refuseChange(step.name, lost));
   if (!failed) {
-    let result = resultOf(step, body, body.stored && store.storedValue(body.stored));
-    if (step.afterImport && store.imported.has(number)) {
-      // It counts as running, or a wait in another branch would cut this one off at every wake.
-      result = await regions.getStore()!.track(Promise.resolve(step.afterImport(result)));
-    }
+    const result = corrected ? await corrected : read(outcome);
     if (step.sentJob) routine.results.noteSent(step.sentJob(result), outcome);
     return result;
   }
@@ -108,13 +114,18 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
 
 // ------------------------------------------------------------------ replaying
 
-/** Replays what the history has of a step or a wait. If that is no outcome, `finish` records one. */
+/**
+ * Replays what the history has of a step or a wait. If that is no outcome, `finish` records one.
+ *
+ * A recorded outcome waits for its turn once the work of `beforeOutcome` has ended.
+ */
 export async function replayOr(
   routine: Routine,
   made: Made,
   identity: readonly string[],
   finish: (match: CallMatch, call: NotedCall) => Promise<HistoryRecord>,
   traits: Traits = new Set(),
+  beforeOutcome?: (outcome: HistoryRecord) => Promise<unknown> | undefined,
 ): Promise<HistoryRecord> {
   const { replay } = routine;
   const digest = hashArguments([made.kind, ...identity]);
@@ -129,6 +140,8 @@ export async function replayOr(
   if (!match.outcome) for (const each of routine.lineage) checkRerun(routine, each); // no earlier try has got any further
   const call = routine.noteCall(made, match.start);
   if (match.start) await play(routine, match.start, call);
+  const preparing = match.outcome && beforeOutcome?.(match.outcome);
+  if (preparing) await routine.during(preparing);
   if (match.outcome) await play(routine, match.outcome, call);
   return match.outcome ?? live(routine, call, () => finish(match, call), match.start);
 }

@@ -112,6 +112,67 @@ while (['waiting', 'running'].includes((await job.status()).state)) await sleep(
 stop.abort();
 await worker;
 """
+# The send returns before the step beside it. After the import, it takes a request to find its job.
+PYTHON_RACE = """
+import asyncio, json, sys, threading, time
+import runstate
+
+child = runstate.queue("child", lambda n: print("child", n) or n)
+
+@runstate.queue("lead", durable=True)
+async def lead(_):
+    order = []
+
+    async def send():
+        job = await child.asend(1)
+        order.append("sent")
+        return await job.aresult()
+
+    @runstate.step
+    async def follow():
+        while not order:
+            await asyncio.sleep(0.01)
+
+    async def follow_send():
+        await follow()
+        order.append("followed")
+
+    result, _ = await asyncio.gather(send(), follow_send())
+    return [*order, result, await runstate.areceive("ok")]
+
+threading.Thread(target=runstate.serve, kwargs={"signal": (stop := threading.Event())}).start()
+job = lead.send("a")
+if sys.argv[-1] == "approve":
+    job.send("ok", "yes")
+    print(json.dumps(job.result(int(sys.argv[-2]))))
+while job.status().state in ("waiting", "running"):
+    time.sleep(0.02)
+stop.set()
+"""
+TYPESCRIPT_RACE = """
+import { setTimeout as sleep } from 'node:timers/promises';
+import runstate from 'runstate-cluster-sdk';
+
+const child = runstate.queue('child', (n) => (console.log(`child ${n}`), n));
+async function handle() {
+  const order = [];
+  const follow = runstate.step(async () => { while (order.length === 0) await sleep(10); }, { name: 'follow' });
+  const [result] = await Promise.all([
+    child.send(1).then((job) => (order.push('sent'), job.result())),
+    follow().then(() => order.push('followed')),
+  ]);
+  return [...order, result, await runstate.receive('ok')];
+}
+const [lead, stop] = [runstate.queue('lead', handle, { durable: true }), new AbortController()];
+const [worker, job] = [runstate.serve({ signal: stop.signal }), await lead.send('a')];
+if (process.argv.at(-1) === 'approve') {
+  await job.send('ok', 'yes');
+  console.log(JSON.stringify(await job.result({ timeout: Number(process.argv.at(-2)) })));
+}
+while (['waiting', 'running'].includes((await job.status()).state)) await sleep(20);
+stop.abort();
+await worker;
+"""
 
 
 @pytest.mark.parametrize(
@@ -119,8 +180,9 @@ await worker;
     [
         (PYTHON, TYPESCRIPT, [1, 0, -1, 2], [1, "yes", False, -1, 0]),
         (PYTHON_LEAD, TYPESCRIPT_LEAD, [1, 2], [None, 1, 2, "yes"]),
+        (PYTHON_RACE, TYPESCRIPT_RACE, [1], ["sent", "followed", 1, "yes"]),
     ],
-    ids=["waits for a message", "waits for a job"],
+    ids=["waits for a message", "waits for a job", "keeps the order of a send"],
 )
 @pytest.mark.parametrize("language", ["python", "typescript"])
 @served
