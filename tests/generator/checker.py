@@ -102,10 +102,23 @@ def _check_unread_answers(trace):
     for tag in sorted(trace.answers.keys() - read):
         agent = trace.agent_of(tag)
         states = {task["state"] for task in trace.tasks.values() if task["label"] == agent and "retriedAs" not in task}
-        later = trace.notes[trace.seen_before_answers.get(tag, 0) :]
-        is_overtaken = any(note.kind == "threw" and note.agent == agent for note in later)
+        seen = trace.seen_before_answers.get(tag, 0)
+        earlier = [note for note in trace.notes[:seen] if note.agent == agent]
+        later = [note for note in trace.notes[seen:] if note.agent == agent]
+        is_overtaken = any(note.kind == "threw" for note in later) or _is_between_workers(earlier, later)
         if states == {"SUCCEEDED"} and not (is_overtaken or trace.is_discarded_question(tag)):
             yield f"{tag} has accepted an answer that nothing has read"
+
+
+def _is_between_workers(earlier, later):
+    """Return whether an answer came after an error, but before another worker made the first call that follows it.
+
+    Only that call withdraws the questions that the error has cancelled.
+    """
+    workers = {note.worker for note in earlier if note.kind == "threw"}
+    followed = {note.tag for note in earlier if note.kind == "followed"}
+    follows = (note for note in later if (note.kind, note.choice) == ("followed", "failed"))
+    return bool(workers) and any(note.tag not in followed and note.worker not in workers for note in follows)
 
 
 def _check_waits(trace):

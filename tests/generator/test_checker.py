@@ -160,6 +160,19 @@ def test_an_accepted_answer_must_be_read_unless_an_error_or_a_cancellation_overt
     assert list(check_finished(trace, f"lead-{mix('pay.q4', 'yes')}")) == problems
 
 
+@pytest.mark.parametrize(("worker", "seen", "is_lost"), [(2, 1, False), (1, 1, True), (2, 2, True)])
+def test_a_cancelled_question_may_take_an_answer_until_the_next_worker_goes_on(worker, seen, is_lost):
+    trace = asking_trace(None, "yes")
+    trace.notes += [
+        Note("q4", "threw", "charge.q4", 1, 1, None, "lead"),
+        Note("q4", "followed", "catch.q4", worker, 2, "failed", "lead"),
+    ]
+    trace.seen_before_answers["pay.q4"] = seen
+    trace.tasks["tsk_1"] = {"label": "lead", "state": "SUCCEEDED"}
+    problems = list(check_finished(trace, f"lead-{mix('pay.q4', 'yes')}"))
+    assert ("pay.q4 has accepted an answer that nothing has read" in problems) == is_lost
+
+
 def test_a_job_may_sleep_for_good_only_while_it_lists_a_wait():
     trace = asking_trace(None)
     trace.tasks["tsk_1"] = {"label": "lead", "state": "PENDING", "delayedUntil": "2999-01-01T00:00:00.000Z"}
