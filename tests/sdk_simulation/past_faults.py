@@ -235,4 +235,8 @@ PAST_FAULTS = {
         "agent(catch(parallel(step(flaky_effect()), call(agent(effect())), is_group=True)), approval())",
         "--seed 1 --incident move@10",
     ),
+    "step_starts_while_an_error_is_written": (
+        "agent(catch(parallel(sequence(delay(), effect()), flaky_effect(), is_group=True)), approval())",
+        "--seed 1 --incident delay@1",
+    ),
 }

@@ -8,7 +8,8 @@ import pytest
 
 import runstate
 from runstate import step
-from runstate.durable.engine import turns
+from runstate.durable.engine import calls, turns
+from runstate.durable.history.store import Store
 from tests.sdk.durable.scene import STUCK, define, until
 
 PAGES = [0, 1, 2, 3]
@@ -75,6 +76,26 @@ def test_the_permit_of_a_failed_step_starts_no_step_before_the_attempt_fails(sce
     site = Site(0)
     assert scene.run(lambda: limited(site.fetch, permits), attempts=2) == PAGES
     assert site.has_repeated_only_failures
+
+
+def test_no_step_starts_while_an_error_is_being_written(scene, monkeypatch):
+    site = Site(0)
+    write = Store._write
+    slow_writes = []
+
+    async def write_slowly(self, batch):
+        if site.requests:
+            slow_writes.append(batch)
+            await asyncio.sleep(3 * calls.IDLE_SECONDS)
+        await write(self, batch)
+
+    async def fetch_later():
+        await until(lambda: slow_writes)
+        await site.fetch(1)
+
+    monkeypatch.setattr(Store, "_write", write_slowly)
+    assert "no page 0" in scene.run(lambda: asyncio.gather(site.fetch(0), fetch_later()), attempts=1)
+    assert site.requests == {0: 1}
 
 
 def test_the_permit_of_a_failed_sub_agent_sends_no_job_before_the_lead_fails(scene, agents):

@@ -153,7 +153,7 @@ class DurableCall:
             raise self.interrupt(error) from None
         if record.failed:  # before the write ends, or a crash could leave a record that no log has
             self._report_failure(record, level)
-            self.routine.note_error()  # an outcome ahead of it in the line may free a permit first
+            self.routine.note_unwritten_error(written)
         if kind in STARTS:
             self.start = record
             await self.wait(written)
@@ -335,7 +335,8 @@ class DurableCall:
 # reminders would keep the attempt from ending.
 #
 # After an error, they start nothing until it has had time to end the routine. Otherwise the branch that gets the failed
-# one's permit would start a step, which makes the error final.
+# one's permit would start a step, which makes the error final. A branch could also start one while the error is being
+# written. A replay gets that error at once, and may cancel the branch before it comes to the step.
 
 
 async def _let_siblings_continue(call: DurableCall) -> None:
@@ -372,6 +373,8 @@ async def let_error_spread(call: DurableCall) -> None:
 
 def seconds_to_spread(routine: Routine) -> float:
     """Return the time that the routine's last error has left to end it."""
+    if routine.unwritten_errors:
+        return IDLE_SECONDS
     error_at = routine.error_at
     return 0 if error_at is None else max(error_at + IDLE_SECONDS - clock.monotonic(), 0)
 

@@ -289,6 +289,7 @@ class Routine:
         stall_causes: What it did instead of a record, as of when that was overtaken.
         errors: The errors that its steps have raised in it, with their outcomes.
         error_at: When one of its calls has failed, by `clock.monotonic`, until that error has had time to end it.
+        unwritten_errors: The flags of the errors whose records are being written. Their time has not begun.
         tools: Follows the tool calls of its responses.
         changes: What its steps have changed in their arguments.
         check_rerun: If its step was interrupted before, returns an error if it has now made a change twice.
@@ -341,6 +342,7 @@ class Routine:
         self.stall_causes: dict[Record, str] = {}
         self.errors: list[tuple[BaseException, Record]] = []
         self.error_at: float | None = None
+        self.unwritten_errors: set[Flag] = set()
         self.tools = execution.tools if parent is None else ToolWatch(execution.settings.repeatable_tools)
         self.changes = ChangeLog(store.id)
         self.check_rerun: Callable[[], Exception | None] | None = None
@@ -431,6 +433,17 @@ class Routine:
     def note_error(self) -> None:
         """Note that a call has failed, so that other branches start nothing for a moment."""
         self.error_at = clock.monotonic()
+
+    def note_unwritten_error(self, written: Flag) -> None:
+        """Like `note_error`, but the moment lasts beyond the write. A replay gets the error without that delay."""
+
+        def note_written() -> None:
+            self.note_error()
+            self.unwritten_errors.discard(written)
+
+        self.unwritten_errors.add(written)
+        self.note_error()
+        written.add_callback(note_written)
 
     def skip(self, record: Record) -> None:
         """Let the turn of a record pass without its caller. Other calls may still wait for it."""

@@ -52,6 +52,21 @@ describe('a passing error under a limiter', { concurrency: true }, () => {
     });
   }
 
+  test('starts no step while it is being written', async (scene) => {
+    const site = makeSite(0);
+    const writing = Promise.withResolvers();
+    const { proxy, client } = await scene.proxied();
+    scene.rs = client;
+    proxy.fault = async ({ path }) => {
+      if (!path.endsWith('/steps') || site.requests.length === 0) return;
+      writing.resolve();
+      await sleep(300);
+    };
+    const crawl = () => Promise.all([site.fetch(0), writing.promise.then(() => site.fetch(1))]);
+    assert.match(await scene.run(crawl, { attempts: 1 }), /no page 0/);
+    assert.deepEqual(site.requests, [0]);
+  });
+
   test('of a sub-agent sends no job before the lead fails', async (scene) => {
     const handle = (page) => {
       scene.effects.push(page);

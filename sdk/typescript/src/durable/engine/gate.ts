@@ -63,13 +63,16 @@ function runAhead<T>(routine: Routine, work: () => Promise<T>): Promise<T> {
 /**
  * Waits until an error has had time to end the routine.
  *
- * Otherwise the branch that gets the failed one's permit would start a step, which makes the error final.
+ * Otherwise the branch that gets the failed one's permit would start a step, which makes the error final. A branch could
+ * also start one while the error is being written. A replay gets that error at once, and may abort the branch before it
+ * comes to the step.
  */
 async function letErrorSpread(routine: Routine): Promise<void> {
   for (let at = routine.errorAt; at !== undefined && routine.phase < Phase.CLOSED; at = routine.errorAt) {
-    await sleep(Math.max(at + SPREAD_MS - now(), 0), routine.execution.end.closed).catch(() => {});
+    const ms = routine.unwrittenErrors > 0 ? SPREAD_MS : Math.max(at + SPREAD_MS - now(), 0);
+    await sleep(ms, routine.execution.end.closed).catch(() => {});
     await setImmediate();
-    if (routine.errorAt === at) routine.errorAt = undefined;
+    if (routine.errorAt === at && routine.unwrittenErrors === 0) routine.errorAt = undefined;
   }
 }
 

@@ -270,6 +270,8 @@ export class Routine {
   readonly errors = new Map<unknown, HistoryRecord>();
   /** When one of its calls has failed, by `now()`, until that error has had time to end it. */
   errorAt: number | undefined;
+  /** The number of errors whose records are being written. Their time has not begun. */
+  unwrittenErrors = 0;
   /** What it did instead of a record, as of when that was overtaken. */
   readonly stallCauses = new Map<HistoryRecord, string>();
   /** The number of its steps that have overtaken a record, and are running. */
@@ -418,6 +420,7 @@ export class Routine {
 
   /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
+    if (fields.failed) this.unwrittenErrors++;
     try {
       this.results.write();
       this.facts.write();
@@ -432,6 +435,8 @@ export class Routine {
     } catch (error) {
       const hasMissedAnswer = isRunstateError(error) && 'missedAnswer' in error.details;
       throw this.interrupt(hasMissedAnswer ? new Restart('one of its waits was answered just as it ended') : error);
+    } finally {
+      if (fields.failed) this.unwrittenErrors--;
     }
   }
 
