@@ -78,7 +78,8 @@ def test_the_permit_of_a_failed_step_starts_no_step_before_the_attempt_fails(sce
     assert site.has_repeated_only_failures
 
 
-def test_no_step_starts_while_an_error_is_being_written(scene, monkeypatch):
+@pytest.mark.parametrize("in_branch", [True, False], ids=["in a branch", "in the handler's task"])
+def test_no_step_starts_while_an_error_is_being_written(scene, monkeypatch, in_branch):
     site = Site(0)
     write = Store._write
     slow_writes = []
@@ -93,8 +94,13 @@ def test_no_step_starts_while_an_error_is_being_written(scene, monkeypatch):
         await until(lambda: slow_writes)
         await site.fetch(1)
 
+    async def crawl():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(site.fetch(0))
+            await (group.create_task(fetch_later()) if in_branch else fetch_later())
+
     monkeypatch.setattr(Store, "_write", write_slowly)
-    assert "no page 0" in scene.run(lambda: asyncio.gather(site.fetch(0), fetch_later()), attempts=1)
+    scene.run(crawl, attempts=1)
     assert site.requests == {0: 1}
 
 

@@ -44,7 +44,7 @@ async def enter(call: DurableCall) -> AbstractContextManager[None]:
         slot.raise_if_refused()
     if not _is_model_call(call):  # or a crash could lose the reply that asked for the work
         await _wait_for_responses(call)
-    if not call.is_own:
+    if not call.is_own or call.routine.unwritten_errors:  # its own task may be handling a written one
         await let_error_spread(call)
     await _confirm(call)
     return _admitted(call)
