@@ -17,6 +17,7 @@ import runstate
 import runstate.llm
 from chaos.testbed.llm_provider.asides import SHOWN_TOOL, results
 from runstate.durable.history.store import Store
+from runstate.runs.run import outlives_job
 from tests.generator.interpreter.blocks import Block
 from tests.generator.interpreter.branches import Branches
 from tests.generator.interpreter.leads import Lead
@@ -261,7 +262,8 @@ class Interpreter:
         return await self.mode.call(step, node["id"], JOB.get().start if identity else None)
 
     async def act(self, call):
-        reply = await self.post(self.mode.unmetered, call, runstate.context().key)
+        key = None if outlives_job() else runstate.context().key  # a thread that was left behind makes plain calls
+        reply = await self.post(self.mode.unmetered, call, key)
         if call["kind"] == "failing-effect":
             raise EffectError(call["tag"])
         if call["kind"] == "flaky-effect" and reply != mix(call["tag"]):
