@@ -239,4 +239,9 @@ PAST_FAULTS = {
         "agent(catch(parallel(sequence(delay(), effect()), flaky_effect(), is_group=True)), approval())",
         "--seed 1 --incident delay@1",
     ),
+    "outlived_step_repeats_its_records": (
+        "agent(catch(parallel(step(effect(), flaky_effect()), flaky_effect())), raise_(outage='fatal'), "
+        "queue='pooled')",
+        "--mode threads --style fan-outs",
+    ),
 }

@@ -10,6 +10,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, step, testing, use
 from runstate.durable.engine import gate
+from runstate.durable.state.routines import ROUTINE
 from tests.sdk.durable.history.old_histories import OldHistory
 from tests.sdk.durable.scene import define, wait_for
 from tests.sdk.support.workers import serving
@@ -247,6 +248,33 @@ def test_a_background_step_runs_if_its_job_ends_just_before_the_gate(scene, monk
         assert scene.finish() is None
         has_ended.set()
     assert audits[0].result() == "AUDIT"
+
+
+def test_an_unfinished_step_that_outlives_its_handler_repeats_no_recorded_step(scene):
+    is_running_again = threading.Event()
+    act = step(scene.effects.append, name="act")
+
+    @step
+    def fulfil():
+        if scene.first_time("stock"):
+            act("charge")
+            raise runstate.RetryLater(0)
+        end = ROUTINE.get().execution.end
+        is_running_again.set()
+        wait_for(lambda: end.has_succeeded)
+        act("charge")
+        act("ship")
+
+    def solve(_):
+        work = pool.submit(fulfil)
+        if scene.first_time("start"):
+            work.result()
+        is_running_again.wait(HANG_SECONDS)
+
+    with ThreadPoolExecutor(1) as pool:
+        scene.job = define(scene.client, scene.name, solve).send("order-17")
+        assert scene.finish() is None
+    assert scene.effects == ["charge", "ship"]
 
 
 def test_the_work_of_a_failed_job_is_interrupted(scene):

@@ -54,7 +54,10 @@ class _CurrentRoutine:
     def get(self) -> Routine | None:
         """Return the routine that records the caller's calls, or None."""
         routine = _routine.get()
-        return None if routine is None or routine.execution.is_outlived else routine
+        if routine is None or not routine.execution.is_outlived:
+            return routine
+        with routine.execution.store.lock:  # an unfinished step must first get its records, or it would repeat them
+            return None if routine.replay.awaited is None else routine
 
 
 ROUTINE = _CurrentRoutine()
