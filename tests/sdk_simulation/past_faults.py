@@ -244,4 +244,11 @@ PAST_FAULTS = {
         "queue='pooled')",
         "--mode threads --style fan-outs",
     ),
+    "outage_in_a_replay_warns_of_a_lost_slot": (
+        "agent(draft(), parallel(sequence(effect(part='steady', queued=True, takes=0.3), delay(varies=True), "
+        "model(takes=1.5), part='changing'), sequence(effect(takes=0.7), effect(), part='steady'), saga(effect(), "
+        "step(call(agent(raise_(part='changing', outage='fatal'), effect(takes=0.7)))), follow='keyed-step')), "
+        "raise_(outage='fatal'))",
+        "--mode typescript --style fan-outs --seed 550301 --incident partition@27",
+    ),
 }

@@ -254,11 +254,13 @@ export function noteUnsettledCall(): void {
 }
 
 /** Watches a handler, which runs in `region`. This ends when its attempt is closed. */
-function watchForLostSlot({ job, jobWaits, end }: Execution, region: Region): void {
+function watchForLostSlot(execution: Execution, region: Region): void {
+  const { job, jobWaits, end } = execution;
   const ms = timings.idleHandlerMs;
   const check = (): void => {
     const isWaiting = region.runningCount > 0 || jobWaits.size > 0 || job.otherWaits > 0 || job.holdsResources;
     if (!hasUnsettledCall || isWaiting || now() < region.activeAt + ms) return;
+    if (execution.now() < execution.progressAt + ms) return; // an outage keeps a stuck replay from ending
     job.space.session.warnOnce(
       `job ${job.taskId} has made no call for ${ms / 1000} s. If it waits for a queue or a limiter that jobs share, such ` +
         'as p-limit, an interrupted model call may have kept the slot. Pass work to that limiter with ' +
