@@ -26,6 +26,8 @@ EXPECTED_WARNINGS = [
     # A sub-agent's failure can leave a step before the step's other branch has replayed its records.
     r"restarts once, because its replay failed before .*: TaskFailedError",
     r"restarts once, because its replay failed before .*: the service is down",  # so can any other first error
+    # On a slow network, a gather can time out before it has passed its first results to `accept` again.
+    r"restarts once, because its replay failed before step 'judge' .*: TimeoutError: gather",
     r"step '(step|decide)' \(record \d+\) has failed before it came back",
     r"is stopping because it received SIGTERM",
     r"waits for another build, because this one cannot replay it.* step 'build-",
