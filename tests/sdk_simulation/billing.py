@@ -152,11 +152,15 @@ class BillingOperator:
         if running := [task["id"] for task in self._tasks if task["state"] == "RUNNING"]:
             self._call("POST", f"/tasks/{self._rng.choice(running)}/cancel", {})
 
-    def check_costs(self, billed, *, may_estimate):
-        """Yield the differences between the provider's bill, the costs of the jobs and the spending of their runs."""
+    def check_costs(self, billed, unsettled, *, may_estimate):
+        """Yield the differences between the provider's bill, the costs of the jobs and the spending of their runs.
+
+        A finished call may be charged an estimate if its amount is among the `unsettled`.
+        """
         finished_ids = set(Path("replies").read_text().split())
         if not finished_ids:
             yield "no call has finished"
+        finished_ids -= {call.id for call in billed if call.amount in unsettled}
         for request, (run, job) in self._requests.items():
             cost = job.cost()
             estimated = Decimal(self._call("GET", f"/tasks/{job.id}/cost").body["estimatedCost"])
@@ -199,7 +203,13 @@ class BillingTrial(Trial):
         log = "".join(text for process in self._processes() for text in process.log)
         errors = [line for line in log.splitlines() if re.search(UNHANDLED_ERRORS, line)]
         problems = [*KERNEL.crashes, *errors, *self.operator.problems]
-        return problems or list(self.operator.check_costs(self._provider.billed, may_estimate=bool(self.happened)))
+        billed = self._provider.billed
+        return problems or list(self.operator.check_costs(billed, self._unsettled(), may_estimate=bool(self.happened)))
+
+    def _unsettled(self):
+        """Return the amounts whose settlement a worker has logged as delayed, if that worker has ended since."""
+        log = "".join(text for process in self._processes() if process.has_ended for text in process.log)
+        return set(map(Decimal, re.findall(r"failed to settle .*? charge ([\d.]+) to budget", log)))
 
     def _has_begun(self):
         return bool(self._provider.billed)
