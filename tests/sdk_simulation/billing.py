@@ -30,6 +30,8 @@ OPTIONS = ({}, {"max_tokens": 4000}, {"max_completion_tokens": 2000, "n": 3}, {"
 TOP_UP = Decimal("0.30")
 SETTLE_SECONDS = 200  # after which every hold is settled or has expired
 UNFINISHED = ("PENDING", "RUNNING")
+DELAY_SETTLEMENTS = {"outage", "partition"}
+END_WORKERS = {"kill", "shutdown"}
 
 
 @dataclass(frozen=True)
@@ -152,21 +154,19 @@ class BillingOperator:
         if running := [task["id"] for task in self._tasks if task["state"] == "RUNNING"]:
             self._call("POST", f"/tasks/{self._rng.choice(running)}/cancel", {})
 
-    def check_costs(self, billed, unsettled, *, may_estimate):
-        """Yield the differences between the provider's bill, the costs of the jobs and the spending of their runs.
-
-        A finished call may be charged an estimate if its amount is among the `unsettled`.
-        """
+    def check_costs(self, billed, incidents):
+        """Yield the differences between the provider's bill, the costs of the jobs and the spending of their runs."""
         finished_ids = set(Path("replies").read_text().split())
         if not finished_ids:
             yield "no call has finished"
-        finished_ids -= {call.id for call in billed if call.amount in unsettled}
+        if incidents & DELAY_SETTLEMENTS and incidents & END_WORKERS:
+            finished_ids.clear()  # a reply can be read or recorded, and its worker can end before it is settled
         for request, (run, job) in self._requests.items():
             cost = job.cost()
             estimated = Decimal(self._call("GET", f"/tasks/{job.id}/cost").body["estimatedCost"])
             calls = [call for call in billed if call.request == request]
             yield from (f"{request} {problem}" for problem in check_cost(calls, finished_ids, cost, estimated))
-            if estimated and not may_estimate:
+            if estimated and not incidents:
                 yield f"{request} was charged an estimate of {estimated}, although no call was cut off"
             for budget in self.caps:
                 if (spent := run.spent(budget)) != cost:
@@ -203,13 +203,7 @@ class BillingTrial(Trial):
         log = "".join(text for process in self._processes() for text in process.log)
         errors = [line for line in log.splitlines() if re.search(UNHANDLED_ERRORS, line)]
         problems = [*KERNEL.crashes, *errors, *self.operator.problems]
-        billed = self._provider.billed
-        return problems or list(self.operator.check_costs(billed, self._unsettled(), may_estimate=bool(self.happened)))
-
-    def _unsettled(self):
-        """Return the amounts whose settlement a worker has logged as delayed, if that worker has ended since."""
-        log = "".join(text for process in self._processes() if process.has_ended for text in process.log)
-        return set(map(Decimal, re.findall(r"failed to settle .*? charge ([\d.]+) to budget", log)))
+        return problems or list(self.operator.check_costs(self._provider.billed, set(self.happened)))
 
     def _has_begun(self):
         return bool(self._provider.billed)
