@@ -18,6 +18,7 @@ import runstate
 import runstate.llm
 from chaos.soak_traffic import INPUT_BYTES, STALL_SECONDS
 from chaos.testbed.llm_provider import Provider
+from runstate._core.transport.http import IDLE_SECONDS
 from runstate.streams.outbox import Outbox, _Sender
 from runstate.streams.subscriptions import Subscription, _Poll
 
@@ -25,9 +26,9 @@ ANSWER = "The café opens at nine and closes at five."
 LANES = 2  # of each queue
 # After how long a stream must be gone, with a margin. One with a TTL of 0 is deleted with its job.
 RETENTION_SECONDS = {"chats": 61 * 60, "previews": 16 * 60}
-RELEASE_SECONDS = 5.0  # for the client's background tasks to end
-# An idle connection keeps the context of the job that has opened it, and with it that job's outbox.
-_IDLE = Counter({Outbox.__name__: 16})
+# In asyncio, a connection or a cancelled timer keeps the context of the job that has created it, and with it that job's
+# outbox. aiohttp can take twice the idle time to close a connection.
+RELEASE_SECONDS = 2 * IDLE_SECONDS + 30
 _TRANSIENT = (Subscription, _Poll, Outbox, _Sender)  # these exist only while a stream is read or written
 
 
@@ -114,14 +115,14 @@ def _transient_objects() -> Counter[str]:
 
 
 async def _send_streams(client: runstate.Runstate, provider_url: str, seconds: float) -> StreamTotals:
-    allowed = _transient_objects() + _IDLE
+    allowed = _transient_objects()
     meter = runstate.llm.Meter("streams", runstate=client)
     async with meter.async_client(base_url=provider_url, trust_env=False) as http:
         chats = _Chats(client, http)
         await chats.run(seconds)
-        until = time.monotonic() + RELEASE_SECONDS
-        while (held := _transient_objects() - allowed) and time.monotonic() < until:
-            await asyncio.sleep(0.2)
+    until = time.monotonic() + RELEASE_SECONDS
+    while (held := _transient_objects() - allowed) and time.monotonic() < until:
+        await asyncio.sleep(1)
     if held:
         chats.totals.problems.append(f"the client still holds {dict(held)}")
     return chats.totals

@@ -45,7 +45,8 @@ def test_an_expired_result_that_is_still_stored_is_reported(monkeypatch):
         assert send_traffic({}, 1).problems[0].startswith("state of the expired quote:")
 
 
-def test_streams_are_exact_and_leave_no_reader_behind():
+def test_streams_are_exact_and_leave_no_reader_behind(monkeypatch):
+    monkeypatch.setattr("runstate._core.transport.http.IDLE_SECONDS", 0.5)
     with runstate.testing.server():
         totals = send_streams({}, 1)
     assert totals.problems == []
