@@ -7,7 +7,7 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, TypeVar, overload
@@ -26,7 +26,7 @@ from runstate._core.work.verdicts import parse_delay
 from runstate.config.units import Duration
 from runstate.durable.engine.calls import DurableCall, run_blocking
 from runstate.durable.engine.failures import try_other_version
-from runstate.durable.fake_routine import FakeRoutine, fake_routine
+from runstate.durable.fake_routine import KEY_CHARACTERS, FakeRoutine, fake_routine
 from runstate.durable.history.rules import Traits
 from runstate.durable.state import builds
 from runstate.durable.state.changed_arguments import ChangedArguments, Part
@@ -40,6 +40,7 @@ from runstate.limits.once import frameworks
 from runstate.limits.once.call_keys import KeyMaker
 from runstate.queues.options import DEFAULT_BACKOFF, Backoff, parse_backoff
 from runstate.runs.owners import check_job, refuse_wait, require_job, warn_if_unrecorded
+from runstate.runs.senders import count_call
 from runstate.streams.choices import UNSTREAMED
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -101,7 +102,8 @@ def step(
     framework's context. A change that it cannot restore fails the job.
 
     A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency
-    key. It has at most 39 characters.
+    key. It has at most 39 characters. In a plain job or a `once` function, each call has its own key too, and the next
+    attempt gives an equal call the same one.
 
     Args:
         function: A synchronous or async function.
@@ -135,13 +137,13 @@ def step(
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         if (routine := steps.routine()) is None:
-            with call_tracking.calling(function) as returned:
+            with steps.own_key(args, kwargs), call_tracking.calling(function) as returned:
                 return returned(await function(*args, **kwargs))
         return await steps.call(routine, args, kwargs)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if (routine := steps.routine()) is None:
-            with call_tracking.calling(function) as returned:
+            with steps.own_key(args, kwargs), call_tracking.calling(function) as returned:
                 return returned(function(*args, **kwargs))
         return run_blocking(steps.call(routine, args, kwargs))
 
@@ -169,6 +171,17 @@ class _Steps:
         """Return the routine that records a call. Refuse a call that belongs in another history."""
         require_job(f"step {self._keys.name!r}")
         return ROUTINE.get() or fake_routine()
+
+    def own_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AbstractContextManager[None]:
+        """Return the block of a plain call. With its caller's key, another system would drop a second effect."""
+        if (outer := context()) is None or outer.key is None:
+            return nullcontext()
+        identity = self._keys.name
+        with suppress(Exception):  # a plain call accepts any arguments
+            identity, _ = self._keys.identity(args, kwargs)
+        call = hash_args([outer.key, identity])
+        key = hash_args([call, count_call(call)])[:KEY_CHARACTERS]
+        return use_context(dataclasses.replace(outer, key=key), None)
 
     async def call(self, routine: Routine | FakeRoutine, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         outer = context()

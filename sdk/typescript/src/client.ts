@@ -238,7 +238,8 @@ export class Runstate implements AsyncDisposable {
    * built in, the SDK's or listed in `errors`. The caller gets the recorded form the first time too.
    *
    * A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency key.
-   * It has at most 39 characters.
+   * It has at most 39 characters. In a plain job or a `once` function, each call has its own key too, and the next attempt
+   * gives an equal call the same one.
    *
    * @example
    * const refund = runstate.step((order: string) => payments.refund(order, context()?.key), { name: 'refund' });

@@ -75,6 +75,41 @@ def test_outside_a_durable_job_a_step_is_a_plain_call_and_receive_fails(client, 
         finish(client, job)
 
 
+@pytest.mark.parametrize("caller", ["job", "once"])
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+def test_each_plain_call_has_its_own_key_which_the_next_attempt_keeps(client, name, caller, is_async):
+    attempts = []
+    connection = threading.Lock()
+
+    async def pay_async(order):
+        return runstate.context().key
+
+    def refund(order):
+        return (
+            asyncio.run(step(pay_async)(order))
+            if is_async
+            else step(lambda _: runstate.context().key, name="pay")(order)
+        )
+
+    def work(_):
+        is_first = len(attempts) % 2 == 0
+        keys = {"other": refund(2)} if is_first else {}
+        keys |= {"first": refund(1), "equal": refund(1), "opaque": refund(connection), "again": refund(connection)}
+        if not is_first:
+            keys["other"] = refund(2)
+        attempts.append(keys)
+        if is_first:
+            raise ConnectionError
+
+    handler = work if caller == "job" else client.once(work, name=name, key=str, attempts=2)
+    queue = client.queue(name, lambda customer: handler(customer), attempts=2, backoff=0)
+    with serving(client):
+        for customer in ("acme", "hooli"):
+            queue.send(customer).result(HANG_SECONDS)
+    assert attempts == [attempts[0], attempts[0], attempts[2], attempts[2]]
+    assert len({key for keys in attempts for key in keys.values() if len(key) <= 39}) == 10
+
+
 def test_equal_calls_run_twice_with_their_own_keys_and_typed_results(client, name):
     keys = []
 

@@ -39,8 +39,8 @@ class RunContext:
         signal: Set when the run ends or the work loses its lease, as a cancelled job does. Check it regularly in
             long-running code.
         attempt: The attempt number, starting at 1.
-        key: The deduplication key under `once` or in a queue handler, the idempotency key in a step of a durable job,
-            and otherwise `None`.
+        key: The deduplication key under `once` or in a queue handler, the idempotency key in a step that either
+            calls, and otherwise `None`.
         job_id: The ID of the job that is being handled, for `Queue.job`. `None` outside a queue handler. A durable
             job keeps it when it is retried.
     """

@@ -15,7 +15,7 @@ import { resultBody, resultOf, type Step } from './step.js';
 import type { QuestionFields } from './waits.js';
 
 const EVENT_BYTES_MAX = 4096; // the cluster's limit
-const KEY_CHARACTERS = 32;
+export const KEY_CHARACTERS = 32;
 
 /** What the function of `testing.job` has done. */
 export interface FakeJob {

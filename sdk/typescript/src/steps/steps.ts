@@ -18,7 +18,7 @@ import type { NotStorable } from '../core/values/payloads.js';
 import { type AnyFunction, CallTracker, registerWrapper } from '../core/work/call-tracking.js';
 import { contexts } from '../core/work/context.js';
 import { interruptible } from '../core/work/regions.js';
-import { fakeRoutine } from '../durable/fake-routine.js';
+import { fakeRoutine, KEY_CHARACTERS } from '../durable/fake-routine.js';
 import type { Traits } from '../durable/history/rules.js';
 import type { JobMessage } from '../durable/history/store.js';
 import { defineStep } from '../durable/state/builds.js';
@@ -32,6 +32,7 @@ import { checkFunction, keyArguments } from '../limits/calls/wrapper.js';
 import { TaskFailedError } from '../queues/jobs/job.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/options.js';
 import { refuseWait, warnIfUnrecorded } from '../runs/owners.js';
+import { countCall } from '../runs/senders.js';
 import { unstreamed } from '../streams/choices.js';
 
 const NAMED_PARTS_MAX = 16;
@@ -141,14 +142,30 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   const retryDelayMs = (_error: unknown, tries: number): number | undefined =>
     tries >= attempts ? undefined : delayAfter(tries);
 
+  /** Returns the key of a plain call. With its caller's key, another system would drop a second effect. */
+  const plainKey = (callerKey: string, receiver: unknown, args: unknown[]): string => {
+    let id = '';
+    try {
+      id = key ? checkKey(Reflect.apply(key, receiver, args)) : identifyCall(fn, args, () => false).id;
+    } catch {
+      // A plain call accepts any arguments.
+    }
+    const identity = hashArguments([callerKey, name, id]);
+    return hashArguments([identity, countCall(identity) ?? '']).slice(0, KEY_CHARACTERS);
+  };
+
   // The wrappers around it share `call`, so that a `budget` charges no replay.
   const entry = async (call: CallTracker, receiver: unknown, args: unknown[]): Promise<unknown> => {
     const routine = routines.getStore();
-    const outer = contexts.getStore()!;
+    const outer = contexts.getStore();
     const fake = fakeRoutine();
+    const own = (): Promise<unknown> => call.invoke(fn, receiver, args);
+    const withKey = (key: string, work: () => Promise<unknown>): Promise<unknown> =>
+      contexts.run({ context: { ...outer!.context, key }, call, outer }, work);
     if (routine === undefined && fake === undefined) {
       warnIfUnrecorded(`step '${name}'`);
-      return call.invoke(fn, receiver, args);
+      const callerKey = outer?.context.key;
+      return callerKey === undefined ? own() : withKey(plainKey(callerKey, receiver, args), own);
     }
     let id: string, given: readonly unknown[];
     try {
@@ -167,10 +184,7 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
       const refusal = new NonRetryableError(`step '${name}': ${problem}${key ? '' : `. ${LOST_CHANGES}`}`, { cause });
       throw routine ? routine.interrupt(refusal) : refusal;
     }
-    const own = (): Promise<unknown> => call.invoke(fn, receiver, args);
-    const work = stream ? own : () => unstreamed.run(true, own);
-    const run = (key: string): Promise<unknown> =>
-      contexts.run({ context: { ...outer.context, key }, call, outer }, work);
+    const run = (key: string): Promise<unknown> => withKey(key, stream ? own : () => unstreamed.run(true, own));
     const parts = key ? undefined : () => partsOf(given);
     const data = routine ? dataOf(args[1]) : [];
     const traits =

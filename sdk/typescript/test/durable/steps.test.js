@@ -45,6 +45,30 @@ describe('a step', () => {
     assert.throws(sdk.jobVersion, { name: 'ConfigError', message: /a queue with durable: true/ });
   });
 
+  for (const caller of ['job', 'once']) {
+    test(`has its own key in each plain call of a ${caller}, which the next attempt keeps`, async (scene) => {
+      const attempts = [];
+      const connection = new WeakMap();
+      const refund = step(() => context().key, { name: 'refund' });
+      const work = async () => {
+        const isFirst = attempts.length % 2 === 0;
+        const keys = isFirst ? { other: await refund(2) } : {};
+        for (const [name, order] of Object.entries({ first: 1, equal: 1, opaque: connection, again: connection })) {
+          keys[name] = await refund(order);
+        }
+        keys.other ??= await refund(2);
+        attempts.push(keys);
+        if (isFirst) throw new Error('the connection was lost');
+      };
+      const handler = caller === 'job' ? work : scene.rs.once(work, { name: 'work', key: String, attempts: 2 });
+      const queue = scene.rs.queue('refunds', (customer) => handler(customer), { attempts: 2, backoff: 0 });
+      scene.serve();
+      for (const customer of ['acme', 'hooli']) await queue(customer);
+      assert.deepEqual(attempts, [attempts[0], attempts[0], attempts[2], attempts[2]]);
+      assert.equal(new Set(attempts.flatMap(Object.values).filter((key) => key.length <= 39)).size, 10);
+    });
+  }
+
   test('runs twice for equal calls, each with its own key', async (scene) => {
     const keys = [];
     const refund = step((order) => (keys.push(context().key), { order, note: undefined }), { name: 'refund' });

@@ -21,7 +21,7 @@ export interface RunContext {
   readonly signal: AbortSignal;
   /** The attempt number, starting at 1. */
   readonly attempt: number;
-  /** The deduplication key under `once` or in a queue handler, and the idempotency key in a step of a durable job. */
+  /** The deduplication key under `once` or in a queue handler, and the idempotency key in a step that either calls. */
   readonly key: string | undefined;
   /**
    * The ID of the job, in a queue handler and the functions that it calls. `queue.job(id)` gives its handle. A durable
