@@ -18,6 +18,7 @@ import runstate
 import runstate.llm
 from chaos.soak_traffic import INPUT_BYTES, STALL_SECONDS
 from chaos.testbed.llm_provider import Provider
+from runstate._core.runtime.loop import run_async
 from runstate._core.transport.http import IDLE_SECONDS
 from runstate.streams.outbox import Outbox, _Sender
 from runstate.streams.subscriptions import Subscription, _Poll
@@ -114,6 +115,12 @@ def _transient_objects() -> Counter[str]:
     return Counter(type(each).__name__ for each in gc.get_objects() if type(each) in _TRANSIENT)
 
 
+async def _drop_cancelled_timers() -> None:
+    """Make the running loop drop them now, which it otherwise does only at their time or when it has over 100."""
+    for _ in range(1000):
+        asyncio.get_running_loop().call_later(3600, int).cancel()
+
+
 async def _send_streams(client: runstate.Runstate, provider_url: str, seconds: float) -> StreamTotals:
     allowed = _transient_objects()
     meter = runstate.llm.Meter("streams", runstate=client)
@@ -122,7 +129,7 @@ async def _send_streams(client: runstate.Runstate, provider_url: str, seconds: f
         await chats.run(seconds)
     until = time.monotonic() + RELEASE_SECONDS
     while (held := _transient_objects() - allowed) and time.monotonic() < until:
-        await asyncio.sleep(1)
+        await asyncio.gather(_drop_cancelled_timers(), run_async(_drop_cancelled_timers()), asyncio.sleep(1))
     if held:
         chats.totals.problems.append(f"the client still holds {dict(held)}")
     return chats.totals
