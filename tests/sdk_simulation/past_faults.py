@@ -251,4 +251,9 @@ PAST_FAULTS = {
         "raise_(outage='fatal'))",
         "--mode typescript --style fan-outs --seed 550301 --incident partition@27",
     ),
+    "closed_stream_counts_as_unread": (
+        "agent(effect(), once(), ask(), step(step(closed_stream(part='changing'), failing_model(), failing_effect()), "
+        "loop(ask(), emit())), streams=True)",
+        "--mode typescript --style bare-branches --seed 2 --incident cancel-any@1 --incident delay@32",
+    ),
 }

@@ -100,7 +100,8 @@ export class RecordedCall implements Recorder, OpenStream {
   #passed = 0;
   #taken = 0;
   #takenAt = 0;
-  /** Whether the caller has closed the stream before the reply was finished. */
+  /** Whether the caller has closed the stream, and whether it has done so before the reply was finished. */
+  #isClosed = false;
   #isClosedEarly = false;
 
   constructor(routine: Routine, request: ModelRequest) {
@@ -186,7 +187,7 @@ export class RecordedCall implements Recorder, OpenStream {
   }
 
   isUnreadFor(ms: number): boolean {
-    return !this.#isClosedEarly && this.#taken < this.#passed && now() >= this.#takenAt + ms;
+    return !(this.#isClosed || this.isAborted()) && this.#taken < this.#passed && now() >= this.#takenAt + ms;
   }
 
   #add(event: Json): void {
@@ -326,6 +327,7 @@ export class RecordedCall implements Recorder, OpenStream {
       reading.then(forget, forget); // after an interrupt, the stream never ends
     };
     const cancel = async (): Promise<void> => {
+      this.#isClosed = true;
       if (reader.finished || reader.failed || !responses.has(reading)) return;
       if (this.#routine.phaseIn(region) >= Phase.INTERRUPTED) return;
       this.#isClosedEarly = true;
