@@ -28,6 +28,7 @@ def install():
     KERNEL.boot(process)
     _replace_time()
     _replace_threads()
+    os.process_cpu_count = lambda: 2  # which decides the default size of a thread pool
     os.urandom = _entropy.randbytes
     random._urandom = _entropy.randbytes
     asyncio.SelectorEventLoop = Loop
