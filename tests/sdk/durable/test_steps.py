@@ -657,6 +657,32 @@ def test_a_worker_without_durable_leaves_a_job_with_a_history_alone(client, name
     assert job.status().state == "waiting"
 
 
+def test_a_job_that_is_purged_as_it_resumes_does_not_stop_its_worker(client, name, monkeypatch):
+    request = client.child(key="erased")
+    load = store.Store.load
+    purged = threading.Event()
+
+    async def load_after_purge(self):
+        delivery = self._job.delivery  # its lease ends unnoticed, as in an outage
+        body = {**delivery.lease.body, "delayMs": 60_000}
+        await delivery.space.request("POST", f"/messages/{delivery.message['id']}/postpone", body)
+        await asyncio.to_thread(lambda: (request.stop(), request.purge(), purged.set()))
+        await load(self)
+
+    def handle(pauses):
+        step(str, name="note")(pauses)
+        if pauses:
+            raise RetryLater(0)
+
+    monkeypatch.setattr(store.Store, "load", load_after_purge)
+    queue = client.agent(name, handle, concurrency=1)
+    with runstate.use(request):
+        queue.send(True)
+    with serving(client):
+        assert purged.wait(HANG_SECONDS)
+        queue.send(False).result(HANG_SECONDS)
+
+
 def test_a_resumed_job_reads_once_and_survives_lost_responses(shared_space, name):
     with (
         Proxy(shared_space.cluster.urls[0]) as proxy,

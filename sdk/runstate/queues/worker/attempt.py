@@ -41,7 +41,7 @@ from runstate._core.work import call_tracking
 from runstate._core.work.charges import Bill, refusals_under
 from runstate._core.work.context import RunContext
 from runstate._core.work.deliveries import HookHold, LeasedMessage, format_error
-from runstate._core.work.job_context import JobContext
+from runstate._core.work.job_context import JobContext, confirm_attempt
 from runstate._core.work.verdicts import RetryLater, Verdict, classify, follows_failed_job
 from runstate.durable.attempt import HoldUpWatch, end_without, run_handler
 from runstate.durable.engine import stored_values
@@ -51,7 +51,15 @@ from runstate.durable.other_jobs.job_waits import Pauser
 from runstate.durable.state import builds
 from runstate.durable.state.identity import open_history
 from runstate.durable.state.routines import Execution
-from runstate.errors import DivergedError, StoppedError, TaskFailedError, TimeoutError, ValidationError, causes_of
+from runstate.errors import (
+    DivergedError,
+    NotFoundError,
+    StoppedError,
+    TaskFailedError,
+    TimeoutError,
+    ValidationError,
+    causes_of,
+)
 from runstate.limits.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
 from runstate.limits.requirements import JobRequirements
 from runstate.limits.reservations import Budget, Charge, expiry_fields, reserve
@@ -178,6 +186,13 @@ class Attempt(CallHooks):
     # ------------------------------------------------------------------ 1. begin
 
     async def begin(self) -> None:
+        try:
+            await self._begin()
+        except NotFoundError:  # which stops the worker, unless the job itself was purged during an outage
+            await confirm_attempt(is_in_doubt=True)
+            raise
+
+    async def _begin(self) -> None:
         self.lease.raise_if_lost()
         needs = self._queue.settings.requirements
         self.bills = await _open_bills(self._received.space, self._received.message, needs, self._address, self.tracker)

@@ -402,6 +402,35 @@ describe('a durable queue', () => {
     assert.deepEqual([scene.effects, count('GET /tasks/*/steps'), count('POST /messages/*/steps')], [range(20), 1, 41]);
   });
 
+  test('goes on if a job is purged as it resumes', async (scene) => {
+    const { proxy, client } = await scene.proxied();
+    const request = client.child('request', { key: 'erased' });
+    const purged = deferred();
+    proxy.fault = async ({ path, headers: { authorization } }) => {
+      const [, space, token, id] = /(.*)\/tasks\/\w+\/steps.*token=((\w+)[\w.]+)/.exec(path) ?? [];
+      if (!token) return;
+      // Its lease ends unnoticed, as in an outage.
+      const headers = { authorization, 'content-type': 'application/json' };
+      const body = JSON.stringify({ token, delayMs: 60_000 });
+      await fetch(`${proxy.url}${space}/messages/${id}/postpone`, { method: 'POST', headers, body });
+      await request.stop();
+      purged.resolve(await request.purge());
+    };
+    const handle = async (pauses) => {
+      await scene.act(pauses);
+      if (pauses) throw new RetryLater(0);
+    };
+    const queue = client.agent('notes', handle, { concurrency: 1 });
+    await sdk.use(request, () => queue.send(true));
+    const stop = new AbortController();
+    const serving = client.serve({ signal: stop.signal });
+    await purged.promise;
+    await Promise.race([serving, queue(false)]);
+    stop.abort();
+    await serving;
+    assert.deepEqual(scene.effects, [true, false]);
+  });
+
   test('is the only one whose worker reads a history', async (scene) => {
     const { proxy, client } = await scene.proxied();
     scene.rs = client;

@@ -28,7 +28,7 @@ import { Store } from '../../durable/history/store.js';
 import { declineAfter } from '../../durable/state/builds.js';
 import { openHistory } from '../../durable/state/identity.js';
 import { Execution } from '../../durable/state/routines.js';
-import { ConfigError, DivergedError, TimeoutError, ValidationError } from '../../errors.js';
+import { ConfigError, DivergedError, NotFoundError, TimeoutError, ValidationError } from '../../errors.js';
 import type { CallHooks } from '../../limits/calls/hooks.js';
 import { runCall } from '../../limits/calls/wrapper.js';
 import type { BudgetRequirement } from '../../limits/requirements.js';
@@ -133,10 +133,8 @@ export class Attempt {
         this.#checkCap();
         return value;
       };
-      await abortable(
-        runCall(this.#run, call, () => this.#begin(durable), work),
-        timeout?.signal,
-      );
+      const begin = (): Promise<CallHooks> => this.#begin(durable).catch((error) => this.#throwFromBegin(error));
+      await abortable(runCall(this.#run, call, begin, work), timeout?.signal);
     } catch (thrown) {
       // Its jobs may wait for a person, which is no fault of this attempt.
       const outlasts = durable?.jobWaits.size && hasCode(this.#job.signal.reason, 'LEASE_RENEWALS_EXHAUSTED');
@@ -172,6 +170,12 @@ export class Attempt {
         await Promise.all(bills.map((bill) => bill.payError(error)));
       },
     };
+  }
+
+  /** A `NotFoundError` stops the worker, unless the job itself was purged during an outage. */
+  async #throwFromBegin(error: unknown): Promise<never> {
+    if (error instanceof NotFoundError) await this.#job.confirm(undefined, { isInDoubt: true });
+    throw error;
   }
 
   /** Fails if the handler has returned although a spent budget refused one of its calls. */
